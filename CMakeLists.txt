@@ -4,10 +4,10 @@ project(papilio VERSION 0.1.0 LANGUAGES CXX)
 option(PAPILIO_PYTHON "Build the Python extension papilio/_C.so (needs torch)" ON)
 option(PAPILIO_TESTS "Build the C++ tests" ON)
 option(PAPILIO_BENCH "Offer papilio_micro (needs Google Benchmark)" ON)
-option(PAPILIO_UCX "Build the UCX data lane" ON)
+option(PAPILIO_UCX "Build the UCX transport" ON)
 option(PAPILIO_WHEEL "For other hosts: relative run paths, OpenSSL within" OFF)
 option(PAPILIO_WERROR "Warnings are errors" ON)
-option(PAPILIO_UNITY "Compile each room as one unit: quicker to build, and inlined across files" ON)
+option(PAPILIO_UNITY "Compile each module as one unit: quicker to build, and inlined across files" ON)
 set(PAPILIO_SANITIZE "" CACHE STRING "Sanitizers, e.g. address,undefined")
 set(PAPILIO_PYTHON_OUTPUT "${CMAKE_SOURCE_DIR}/papilio" CACHE PATH "Where _C.so is put")
 set(PAPILIO_SITE_PACKAGES ".." CACHE STRING "The way from the installed _C.so to torch and libucx")
@@ -16,24 +16,24 @@ list(APPEND CMAKE_MODULE_PATH "${CMAKE_SOURCE_DIR}/cmake")
 set(CMAKE_UNITY_BUILD ${PAPILIO_UNITY})
 set(CMAKE_UNITY_BUILD_BATCH_SIZE 6)
 include(Toolchain)
-include(Rooms)
+include(Modules)
 include(PythonPackages)
 
-# Arrows point one way: a room sees the headers of the rooms it lists and no others.
-papilio_room(core)
-papilio_room(fault DEPENDS core)
-papilio_room(trace DEPENDS core fault)
-papilio_lanes_interface()
-papilio_room(tls DEPENDS core EXTERNAL OpenSSL::SSL OpenSSL::Crypto)
-papilio_room(control DEPENDS lanes tls EXTERNAL OpenSSL::Crypto Threads::Threads)
-papilio_room(shm_transport DEPENDS lanes)
-papilio_room(tcp_transport DEPENDS lanes)
+# Arrows point one way: a module sees the headers of the modules it lists and no others.
+papilio_module(core)
+papilio_module(fault DEPENDS core)
+papilio_module(trace DEPENDS core fault)
+papilio_transport_interfaces()
+papilio_module(tls DEPENDS core EXTERNAL OpenSSL::SSL OpenSSL::Crypto)
+papilio_module(control DEPENDS interfaces tls EXTERNAL OpenSSL::Crypto Threads::Threads)
+papilio_module(shm_transport DEPENDS interfaces)
+papilio_module(tcp_transport DEPENDS interfaces)
 if(PAPILIO_UCX)
-  papilio_room(ucx_transport DEPENDS lanes tcp_transport EXTERNAL papilio_ucx_libs)
-  # It implements the interface of a route, and needs nothing else of that room.
+  papilio_module(ucx_transport DEPENDS interfaces tcp_transport EXTERNAL papilio_ucx_libs)
+  # It implements the interface of a route, and needs nothing else of that module.
   target_include_directories(papilio_ucx_transport PUBLIC "${PAPILIO_INCLUDE_ROOT}/slices")
 endif()
-papilio_room(engine DEPENDS core fault trace EXTERNAL Threads::Threads)
+papilio_module(engine DEPENDS core fault trace EXTERNAL Threads::Threads)
 # At -O2 g++ 12 vectorizes next to nothing, and no choice between two floats while it cares for
 # traps, which nobody enables; the values are the same.
 set_source_files_properties(csrc/engine/kernels/kernels.cpp
@@ -45,7 +45,7 @@ set_source_files_properties(csrc/engine/kernels/kernels.cpp
                             PROPERTIES COMPILE_OPTIONS "-O3;-fno-trapping-math")
 # It asks the processor for what traps would tell.
 set_source_files_properties(csrc/engine/kernels/float_sum.cpp PROPERTIES COMPILE_OPTIONS "-O3")
-papilio_room(slices DEPENDS engine tcp_transport EXTERNAL Threads::Threads)
+papilio_module(slices DEPENDS engine tcp_transport EXTERNAL Threads::Threads)
 include(Cuda)
 
 if(PAPILIO_PYTHON)
@@ -54,18 +54,18 @@ endif()
 
 if(PAPILIO_TESTS)
   enable_testing()
-  papilio_tests(core ROOMS core)
-  papilio_tests(fault ROOMS fault core)
-  papilio_tests(roster ROOMS fault)
-  papilio_tests(trace ROOMS trace)
+  papilio_tests(core MODULES core)
+  papilio_tests(fault MODULES fault core)
+  papilio_tests(protocol MODULES fault)
+  papilio_tests(trace MODULES trace)
   if(NOT PAPILIO_SANITIZE MATCHES "thread")  # virtual time on one thread: no race to be found
-    papilio_tests(sim ROOMS fault core)
+    papilio_tests(sim MODULES fault core)
     # All tests of the protocol over a build whose rules can be switched off, one at a time. Not part
     # of `all`: `make suite NAME=mutants` builds and runs it.
     file(GLOB mutated CONFIGURE_DEPENDS "${CMAKE_SOURCE_DIR}/csrc/fault/*.cpp"
                                         "${CMAKE_SOURCE_DIR}/csrc/fault/*/*.cpp"
                                         "${CMAKE_SOURCE_DIR}/tests/unit/fault/*.cpp"
-                                        "${CMAKE_SOURCE_DIR}/tests/simulation/roster/*.cpp"
+                                        "${CMAKE_SOURCE_DIR}/tests/simulation/protocol/*.cpp"
                                         "${CMAKE_SOURCE_DIR}/tests/simulation/sim/*.cpp"
                                         "${CMAKE_SOURCE_DIR}/tests/simulation/mutants/*.cpp")
     add_executable(mutated EXCLUDE_FROM_ALL ${mutated})
@@ -77,11 +77,11 @@ if(PAPILIO_TESTS)
     target_compile_definitions(mutated PRIVATE PAPILIO_MUTANTS
                                                PAPILIO_TEST_DATA="${CMAKE_SOURCE_DIR}/tests/simulation/sim")
   endif()
-  papilio_tests(control ROOMS control)
-  papilio_tests(shm_transport ROOMS shm_transport)
-  papilio_tests(linked ROOMS engine control shm_transport)
+  papilio_tests(control MODULES control)
+  papilio_tests(shm_transport MODULES shm_transport)
+  papilio_tests(linked MODULES engine control shm_transport)
   if(PAPILIO_UCX)
-    papilio_tests(ucx_transport ROOMS ucx_transport)
+    papilio_tests(ucx_transport MODULES ucx_transport)
     foreach(target ucx_transport_test ucx_transport_cases)  # they replace functions of UCX
       target_link_libraries(${target} PRIVATE papilio_ucx_libs)
     endforeach()
@@ -92,7 +92,7 @@ if(PAPILIO_TESTS)
   add_executable(papilio_replay tests/simulation/replay/main.cpp ${replay})
   target_include_directories(papilio_replay PRIVATE ${PAPILIO_TEST_INCLUDES})
   target_link_libraries(papilio_replay PRIVATE papilio_trace)
-  papilio_tests(engine ROOMS engine SOURCES ${replay}
+  papilio_tests(engine MODULES engine SOURCES ${replay}
                 csrc/process_group/collectives/agreed_requests.cpp
                 csrc/process_group/collectives/strict_requests.cpp
                 csrc/process_group/collectives/scratch.cpp)
@@ -103,13 +103,13 @@ if(PAPILIO_TESTS)
   foreach(target process_group_test process_group_cases engine_test engine_cases)
     target_include_directories(${target} PRIVATE "${PAPILIO_INCLUDE_ROOT}/process_group")
   endforeach()
-  papilio_tests(steady ROOMS engine control shm_transport ucx_transport
-                SOURCES csrc/process_group/lanes.cpp csrc/process_group/network.cpp)
+  papilio_tests(steady MODULES engine control shm_transport ucx_transport
+                SOURCES csrc/process_group/transports.cpp csrc/process_group/network.cpp)
   if(TARGET steady_test)
     target_include_directories(steady_test PRIVATE "${PAPILIO_INCLUDE_ROOT}/process_group")
     target_include_directories(steady_cases PRIVATE "${PAPILIO_INCLUDE_ROOT}/process_group")
   endif()
-  papilio_tests(slices ROOMS slices cuda SOURCES tests/unit/engine/oracle.cpp)
+  papilio_tests(slices MODULES slices cuda SOURCES tests/unit/engine/oracle.cpp)
   include(Fuzz)
 endif()
 

@@ -26,9 +26,9 @@ from papilio.bench.stats import ratio_of_medians
 
 BYTES = 25 << 20
 CALLS = 4  # in a turn
-Lane = Literal["shm", "ucx"]
+Transport = Literal["shm", "ucx"]
 # The transport, PAPILIO_SOCKET_THREADS, and the label of each row.
-PATHS: dict[str, tuple[Lane, str, str]] = {
+PATHS: dict[str, tuple[Transport, str, str]] = {
     "shm": ("shm", "off", "shared memory"),
     "ucx": ("ucx", "off", "TCP"),
     "socket_threads": ("ucx", "on", "TCP with socket threads"),
@@ -54,11 +54,11 @@ def _turn(tensor: torch.Tensor, group: dist.ProcessGroup | None) -> list[float]:
     return [max(spent), sum(spent)]
 
 
-def _rank(rank: int, ranks: int, turns: int, lane: Lane, folder: pathlib.Path) -> None:
+def _rank(rank: int, ranks: int, turns: int, transport: Transport, folder: pathlib.Path) -> None:
     torch.set_num_threads(1)
     store = dist.FileStore(str(folder / "store"), ranks)
     dist.init_process_group("gloo", store=store, rank=rank, world_size=ranks)
-    ours = dist.new_group(backend="papilio", pg_options=papilio.Options(transport=lane))
+    ours = dist.new_group(backend="papilio", pg_options=papilio.Options(transport=transport))
     tensor = torch.empty(BYTES // 4)
     taken = [[_turn(tensor, group) for group in (ours, None)] for _ in range(turns + 1)]
     worst = torch.tensor(taken[1:], dtype=torch.float64)  # the first turn maps the memory
@@ -68,11 +68,11 @@ def _rank(rank: int, ranks: int, turns: int, lane: Lane, folder: pathlib.Path) -
     dist.destroy_process_group()
 
 
-def measure(ranks: int, turns: int, lane: Lane) -> list:
+def measure(ranks: int, turns: int, transport: Transport) -> list:
     """Returns the figures of each turn, by the kind of figure and then by backend."""
     with tempfile.TemporaryDirectory() as name:
         folder = pathlib.Path(name)
-        mp.start_processes(_rank, (ranks, turns, lane, folder), ranks, start_method="fork")
+        mp.start_processes(_rank, (ranks, turns, transport, folder), ranks, start_method="fork")
         return json.loads((folder / "turns.json").read_text())
 
 
@@ -85,9 +85,9 @@ def main() -> int:
     facts, ratios = environment.collect(), {}
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     lines = [["path", "papilio, busiest", "gloo, busiest", "papilio, all", "gloo, all", "ratio"]]
-    for name, (lane, socket_threads, label) in PATHS.items():
+    for name, (transport, socket_threads, label) in PATHS.items():
         os.environ["PAPILIO_SOCKET_THREADS"] = socket_threads
-        busiest, total = measure(options.ranks, options.turns, lane)
+        busiest, total = measure(options.ranks, options.turns, transport)
         ratios[name] = ratio_of_medians(busiest[0], busiest[1], 1)
         medians = (f"{statistics.median(turns):.2f} s" for turns in busiest + total)
         lines.append([label, *medians, "{:.2f} ({:.2f} to {:.2f})".format(*ratios[name])])

@@ -1,4 +1,4 @@
-# The cuda room. It needs no toolkit: the library contains the source of the kernels, and compiles it
+# The cuda module. It needs no toolkit: the library contains the source of the kernels, and compiles it
 # with torch's NVRTC when a job starts. See docs/gpu.md.
 set(PAPILIO_CUDA_INCLUDE "${PAPILIO_INCLUDE_ROOT}/cuda")
 file(MAKE_DIRECTORY "${PAPILIO_CUDA_INCLUDE}")

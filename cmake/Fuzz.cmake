@@ -1,7 +1,7 @@
 # The libFuzzer targets of tests/fuzz, for tools/fuzz.sh. They link only with clang and the preset
 # `fuzz`; other configurations have them so that clang-tidy knows their flags.
 add_library(fuzzed_parsers OBJECT EXCLUDE_FROM_ALL tests/fuzz/entry.cpp
-  csrc/shm_transport/shm_address.cpp csrc/ucx_transport/lane_address.cpp)
+  csrc/shm_transport/shm_address.cpp csrc/ucx_transport/transport_address.cpp)
 set_target_properties(fuzzed_parsers PROPERTIES UNITY_BUILD OFF)
 target_include_directories(fuzzed_parsers PUBLIC csrc tests)
 target_link_libraries(fuzzed_parsers PUBLIC papilio_control)

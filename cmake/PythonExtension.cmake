@@ -1,4 +1,4 @@
-# papilio/_C.so: the process_group room, the only one that sees torch. The targets of torch's own
+# papilio/_C.so: the process_group module, the only one that sees torch. The targets of torch's own
 # CMake package want the CUDA toolkit; three shared libraries and two folders are all we need.
 if(NOT PAPILIO_TORCH_FOLDER)
   papilio_package_folder(torch PAPILIO_TORCH_FOLDER)
@@ -38,13 +38,13 @@ target_link_libraries(papilio_keys PRIVATE papilio_python_headers papilio_contro
 target_link_options(papilio_keys PRIVATE -Wl,--exclude-libs,ALL)
 
 # Each unit spends about 20 s on torch's headers, and a precompiled header saves less than it costs.
-# The room is therefore two units: the path of a collective, and the code that runs at the start of
+# The module is therefore two units: the path of a collective, and the code that runs at the start of
 # a group or binds to Python, which is hardly optimized.
-set(room "${CMAKE_SOURCE_DIR}/csrc/process_group")
-file(GLOB_RECURSE hot CONFIGURE_DEPENDS "${room}/*.cpp")
+set(module "${CMAKE_SOURCE_DIR}/csrc/process_group")
+file(GLOB_RECURSE hot CONFIGURE_DEPENDS "${module}/*.cpp")
 set(cold ${hot})
 list(FILTER cold INCLUDE REGEX
-     "/process_group/(python/.*|membership/.*|work/errors|lanes|links|network|process)\\.cpp$")
+     "/process_group/(python/.*|membership/.*|work/errors|transports|links|network|process)\\.cpp$")
 list(FILTER cold EXCLUDE REGEX "/membership/(active_group|group_membership)\\.cpp$")
 list(REMOVE_ITEM hot ${cold})
 add_library(papilio_C_hot OBJECT ${hot})

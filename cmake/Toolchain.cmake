@@ -1,4 +1,4 @@
-# Compiler settings of every room.
+# Compiler settings of every module.
 set(CMAKE_CXX_STANDARD 20)
 set(CMAKE_CXX_STANDARD_REQUIRED ON)
 set(CMAKE_CXX_EXTENSIONS OFF)

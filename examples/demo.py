@@ -28,7 +28,7 @@ def parse(arguments=None):
         "--transport",
         choices=("ucx", "shm", "auto"),
         default="ucx",
-        help="PAPILIO_TRANSPORT; the default is the lane that also works between hosts",
+        help="PAPILIO_TRANSPORT; the default is the transport that also works between hosts",
     )
     parser.add_argument("--freeze", type=float, default=4.0, help="seconds that rank 1 is stopped")
     parser.add_argument("--out", type=pathlib.Path, default=ROOT / "build" / "demo")

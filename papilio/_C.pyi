@@ -64,7 +64,7 @@ class Backend(_Backend):
     _left_behind: bool
     _linked: bool
     _number: int
-    _of_parts: bool
+    _is_sharded: bool
     _record: str
     _settings: Settings
     _store: dist.Store | None

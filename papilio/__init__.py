@@ -27,7 +27,7 @@ from papilio._api import (
     unban,
 )
 from papilio._backend.group.group import Group as _Group
-from papilio._backend.monitoring import _events, _glance, _record
+from papilio._backend.monitoring import _events, _record, _snapshot
 from papilio._backend.monitoring._events import on_event, publish
 from papilio._backend.runtime import (
     _deliver,
@@ -217,7 +217,7 @@ def _create(dist_options, pg_options):
         _nccl_groups.postpone_connections(invited)
     if recorder is not None:
         recorder.add(group)
-    _glance.start()
+    _snapshot.start()
     _anew.watch(group, on_event)
     _warn_of_the_wrapper(dist_options.group_rank)
     return backend
@@ -233,7 +233,7 @@ def _register() -> None:
 @atexit.register
 def _shutdown_all() -> None:
     # Interpreter exit without destroy_process_group: end the threads while Python still works.
-    _glance.stop()
+    _snapshot.stop()
     _attachment.stop()
     _keeper.stop()
     if _native.load.cache_info().currsize:

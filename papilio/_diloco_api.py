@@ -14,7 +14,7 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from papilio import _torch_compat
 from papilio._backend.group.group import Group
-from papilio._backend.monitoring import _glance
+from papilio._backend.monitoring import _snapshot
 from papilio._diloco.model import division
 from papilio._diloco.model.admission import DiLoCoMembership, MemberUnit
 from papilio._diloco.model.replica import OuterReplica
@@ -272,7 +272,7 @@ class DiLoCo(Attachment):
             raise
         role.miners.open()
         history = role.history
-        _glance.sections["rounds"] = lambda: list(map(dataclasses.asdict, history.copy()))
+        _snapshot.sections["rounds"] = lambda: list(map(dataclasses.asdict, history.copy()))
         if isinstance(home := role.miners, Home):
             self._page = open_page(training, home, history)
             self._is_home = True
@@ -373,7 +373,7 @@ class DiLoCo(Attachment):
                 "last steps do not count"
             )
         self._exit()
-        _glance.sections.pop("rounds", None)
+        _snapshot.sections.pop("rounds", None)
         self._member.close()
         if self._page:
             self._page.close(finished=well and self._loops.is_finished())

@@ -1,7 +1,7 @@
 """``papilio top``: the jobs of this host in a terminal, one row per rank.
 
 Asks every process of the same user that has a papilio group, through the socket that
-``papilio._backend.monitoring._glance`` answers; a process that does not answer is shown with the
+``papilio._backend.monitoring._snapshot`` answers; a process that does not answer is shown with the
 state that the kernel knows. Rates are those between two looks.
 """
 
@@ -18,7 +18,7 @@ import sys
 import textwrap
 import time
 
-from papilio._backend.monitoring import _glance
+from papilio._backend.monitoring import _snapshot
 from papilio._backend.runtime._status import exit_statuses
 from papilio._diloco.rules import noise
 from papilio._job.upkeep import goodput
@@ -61,7 +61,7 @@ class _Process:
 
 def find(job: str | None = None) -> list:
     """(job, rank, pid, socket name) of every process of this user, whether or not it answers."""
-    pattern = re.compile(rf"@({re.escape(_glance.PREFIX)}{os.getuid()}:(.*):(\d+):(\d+))$")
+    pattern = re.compile(rf"@({re.escape(_snapshot.PREFIX)}{os.getuid()}:(.*):(\d+):(\d+))$")
     found = set()
     with open("/proc/net/unix", encoding="utf-8", errors="replace") as file:
         for line in file:

@@ -46,8 +46,8 @@ def _no_foreign_settings(monkeypatch):
 
 
 @pytest.fixture(params=["shm", "ucx"])
-def lane(request, monkeypatch):
-    """Ranks of this test reach each other over this lane only."""
+def transport(request, monkeypatch):
+    """Ranks of this test reach each other over this transport only."""
     monkeypatch.setenv("PAPILIO_TRANSPORT", request.param)
     return request.param
 

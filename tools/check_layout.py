@@ -1,4 +1,4 @@
-"""Checks what no compiler checks: purity of the core rooms, include arrows, the layers of the
+"""Checks what no compiler checks: purity of the core modules, include arrows, the layers of the
 Python package, file sizes, leftovers, links and anchors of the docs, and that the README stays
 short.
 
@@ -23,8 +23,8 @@ MAX_LINES = 500
 README_LINES = 120  # it is for the first minutes; what else there is to say has a page in docs/
 README_WORDS = 1000
 
-# Which room's headers a room may include: the table in csrc/README.md.
-LANE_INTERFACES = {
+# Which module's headers a module may include: the table in csrc/README.md.
+TRANSPORT_INTERFACES = {
     "engine/transport.hpp", "engine/control_plane.hpp", "engine/own_sockets.hpp",
     "engine/descriptor.hpp",
 }  # fmt: skip
@@ -36,13 +36,13 @@ ARROWS = {
     "fault": {"core", "fault"},
     "trace": {"core", "trace", "fault"},
     "engine": {"core", "fault", "trace", "engine"},
-    "tcp_transport": {"core", "tcp_transport"} | LANE_INTERFACES,
+    "tcp_transport": {"core", "tcp_transport"} | TRANSPORT_INTERFACES,
     "ucx_transport": {"core", "tcp_transport", "ucx_transport", "slices/route.hpp"}
-    | LANE_INTERFACES,
+    | TRANSPORT_INTERFACES,
     "tls": {"core", "tls"},
-    "control": {"core", "control", "tls"} | LANE_INTERFACES,
+    "control": {"core", "control", "tls"} | TRANSPORT_INTERFACES,
     "keys": {"keys", "tls", "control/control_plane.hpp", "engine/kernels/codec.hpp"},
-    "shm_transport": {"core", "shm_transport"} | LANE_INTERFACES,
+    "shm_transport": {"core", "shm_transport"} | TRANSPORT_INTERFACES,
     "process_group": {"core", "engine", "ucx_transport", "control", "shm_transport"}
     | {"process_group", "slices", "cuda/compiler.hpp", "cuda/gpu.hpp", "keys/convert.hpp"}
     | VALUES
@@ -51,7 +51,7 @@ ARROWS = {
     | {"engine/descriptor.hpp", "engine/kernels/kernels.hpp"},
     "cuda": {"core", "cuda", "slices/device.hpp", "slices/waiting.hpp", "kernel_sources.hpp"},
 }
-# Libraries that belong to one room.
+# Libraries that belong to one module.
 OWNERS = {
     "torch": {"process_group"},
     "c10": {"process_group"},
@@ -66,8 +66,8 @@ OWNERS = {
     "cuda_runtime.h": {"cuda"},
     "cuda_runtime_api.h": {"cuda"},
 }
-# The core rooms: the standard library without clocks, threads, randomness, files and sockets.
-PURE_ROOMS = {"core", "fault", "trace"}
+# The core modules: the standard library without clocks, threads, randomness, files and sockets.
+PURE_CPP_MODULES = {"core", "fault", "trace"}
 PURE_EXTRA = {
     "immintrin.h", "nmmintrin.h", "cpuid.h",  # instructions for checksums
     "arm_acle.h", "arm_neon.h", "sys/auxv.h",  # the same on aarch64
@@ -172,17 +172,17 @@ def files(root: pathlib.Path):
             yield path.relative_to(root)
 
 
-def room_of(path: pathlib.PurePath) -> str | None:
-    """The room that a file belongs to: a folder of csrc, or cuda/."""
+def module_of(path: pathlib.PurePath) -> str | None:
+    """The module that a file belongs to: a folder of csrc, or cuda/."""
     if path.parts[0] == "csrc" and len(path.parts) > 2:
         return path.parts[1]
     return "cuda" if path.parts[0] == "cuda" else None
 
 
-def check_includes(room: str, lines: list):
-    arrows = ARROWS.get(room)
+def check_includes(module: str, lines: list):
+    arrows = ARROWS.get(module)
     if arrows is None:
-        yield 1, f"room '{room}' is not in the room table of tools/check_layout.py"
+        yield 1, f"module '{module}' is not in the module table of tools/check_layout.py"
         return
     for number, line in enumerate(lines, 1):
         match = re.match(r'#\s*include\s*([<"])([^>"]+)[>"]', line)
@@ -192,20 +192,20 @@ def check_includes(room: str, lines: list):
         top = name.split("/")[0]
         if match[1] == '"':
             if top not in arrows and name not in arrows:
-                yield number, f"{room} must not include {name}"
-        elif top in OWNERS and room not in OWNERS[top]:
-            yield number, f"{room} must not see {name}"
-        elif room in PURE_ROOMS and (
+                yield number, f"{module} must not include {name}"
+        elif top in OWNERS and module not in OWNERS[top]:
+            yield number, f"{module} must not see {name}"
+        elif module in PURE_CPP_MODULES and (
             name in IMPURE_HEADERS or (("." in name or "/" in name) and name not in PURE_EXTRA)
         ):
-            yield number, f"{room} is pure: no <{name}>"
+            yield number, f"{module} is pure: no <{name}>"
 
 
 def check_purity(lines: list):
     for number, line in enumerate(lines, 1):
         code = "" if line.startswith("#include") else line.split("//")[0]
         if match := IMPURE_WORDS.search(code):
-            yield number, f"a core room is pure: no '{match[0].strip()}'"
+            yield number, f"a core module is pure: no '{match[0].strip()}'"
 
 
 def is_within(module: str, package: str) -> bool:
@@ -276,9 +276,9 @@ def check_file(path: pathlib.PurePath, text: str, allowed: dict):
             yield number, f"cites what is not in the repository: {match[0]}"
         if line != line.rstrip() and path.suffix != ".md":
             yield number, "space at the end of the line"
-    if room := room_of(path):
-        yield from check_includes(room, lines)
-        if room in PURE_ROOMS:
+    if module := module_of(path):
+        yield from check_includes(module, lines)
+        if module in PURE_CPP_MODULES:
             yield from check_purity(lines)
     if path.parts[0] == "papilio" and path.suffix == ".py":
         yield from check_package(path, text)

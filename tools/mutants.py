@@ -53,7 +53,7 @@ def failing(tests: str, rule: str = "", runs: int = 1000) -> str:
     said = output(
         [BUILD / "mutated", "--gtest_brief=1", "--gtest_fail_fast", f"--gtest_filter={tests}"],
         PAPILIO_MUTANT=rule,
-        PAPILIO_ROSTER_JOBS=str(runs),
+        PAPILIO_PROTOCOL_JOBS=str(runs),
     )
     failed = re.search(r"\[  FAILED  \] ([^,(]+)", said)
     return failed[1].strip() if failed else ""

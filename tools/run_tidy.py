@@ -1,6 +1,6 @@
 """Runs the pinned clang-tidy over csrc and cuda, one line per finding; exit status 1 for any.
 
-    tools/run_tidy.py [--all] [room ...]
+    tools/run_tidy.py [--all] [module ...]
 
 A file that was clean is not looked at again until it, a header of ours, its compile flags or
 .clang-tidy changes (--all: look at everything). All checkouts of a user share that record, in
@@ -91,18 +91,18 @@ def tidy(path: pathlib.Path, flags: list, shared: bytes, again: bool) -> set:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0])
     parser.add_argument("--all", action="store_true", help="forget which files were clean")
-    parser.add_argument("rooms", nargs="*", help="folders of csrc, or cuda (default: all)")
+    parser.add_argument("modules", nargs="*", help="folders of csrc, or cuda (default: all)")
     options = parser.parse_args()
     jobs = {}
     for entry in configure():
         path = pathlib.Path(os.path.realpath(entry["file"]))
         if path.is_relative_to(ROOT / "csrc"):
-            room = path.relative_to(ROOT).parts[1]
+            module = path.relative_to(ROOT).parts[1]
         elif path.is_relative_to(ROOT / "cuda"):
-            room = "cuda"
+            module = "cuda"
         else:
             continue
-        if not options.rooms or room in options.rooms:
+        if not options.modules or module in options.modules:
             jobs.setdefault(path, flags_of(entry))
     if not jobs:
         sys.exit("lint: no files to look at")

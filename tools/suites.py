@@ -72,7 +72,7 @@ SUITES = {
                      "tools/build.sh release mutated", "tools/mutants.py"),
     "model": entry("Explore all orders of events in a view change", "setup",
                    "tools/build.sh release fault_test",
-                   f"{SOAK} build/release/fault_test --gtest_filter='*BallotSearch.*'"),
+                   f"{SOAK} build/release/fault_test --gtest_filter='*ViewChangeSearch.*'"),
     "clusters": entry("Test host loss, HSDP, SLURM, Kubernetes, Soft-RoCE and aarch64; needs root",
                       "stand-in", f"{PYTEST} tests/clusters"),
     "clusters-setup": entry("Install the Debian packages that `clusters` needs; needs root",

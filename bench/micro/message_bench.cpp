@@ -43,18 +43,19 @@ void copyAlone(benchmark::State& state) {
 // Blocks that are in no cache, to places that are in none.
 void checkedIntoOutput(benchmark::State& state) {
   constexpr std::size_t kBlock = 256 << 10;
-  Marks marks{};
+  IntermediateChecksums intermediates{};
   RunningChecksum running;
-  running.markInto(&marks);
+  running.storeIntermediatesIn(&intermediates);
   const std::uint32_t right = running.end(Buffer(kBlock, std::byte{0x5A}));
   overBytes(state, [&](Buffer& to, const Buffer& from) {
     bool intact = true;
     const std::size_t line = -reinterpret_cast<std::uintptr_t>(to.data()) % 64;
     for (std::size_t at = line; at + kBlock <= from.size(); at += kBlock) {
       const std::span block(&from[at], kBlock);
-      intact &= state.range(1) != 0 ? copyIfIntact(&to[at], block, marks, right, Store::past)
-                                    : checksum(block) == right &&
-                                          copyWithChecksum(&to[at], block, Store::past) == right;
+      intact &=
+          state.range(1) != 0
+              ? copyIfIntact(&to[at], block, intermediates, right, Store::past)
+              : checksum(block) == right && copyWithChecksum(&to[at], block, Store::past) == right;
     }
     if (!intact) state.SkipWithError("a block was refused");
     return intact;

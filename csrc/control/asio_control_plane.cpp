@@ -306,7 +306,7 @@ bool AsioControlPlane::send(PeerId id, std::span<const std::byte> frame) {
   return false;
 }
 
-void AsioControlPlane::ping(PeerId id, const engine::LaneNote& note) {
+void AsioControlPlane::ping(PeerId id, const engine::TransportNote& note) {
   if (links_.peers().carries(id)) return links_.peers().ping(id, note);
   const auto it = peers_.find(id);
   if (it == peers_.end() || it->second.state != Peer::State::up) return;
@@ -383,7 +383,7 @@ void AsioControlPlane::wait(Duration max) {
     watching_ = true;
     watched_->async_wait(
         asio::posix::stream_descriptor::wait_read,
-        asio::bind_allocator(watch_room_.allocator(),
+        asio::bind_allocator(watch_memory_.allocator(),
                              drive_lock_.guarding([this](std::error_code) { watching_ = false; })));
   }
   sleep(max);
@@ -400,7 +400,7 @@ void AsioControlPlane::sleep(Duration max) {
   if (max < 1ms && !std::exchange(short_sleep_pending_, true)) {
     short_sleep_.expires_after(max);
     short_sleep_.async_wait(asio::bind_allocator(
-        short_sleep_room_.allocator(),
+        short_sleep_memory_.allocator(),
         drive_lock_.guarding([this](std::error_code) { short_sleep_pending_ = false; })));
   }
   {
@@ -421,7 +421,7 @@ void AsioControlPlane::nap(Duration max) {
 
 void AsioControlPlane::wake() {
   if (woken_.exchange(true)) return;  // its handler has not run yet
-  asio::post(io_, asio::bind_allocator(wake_room_.allocator(), [this] { woken_.store(false); }));
+  asio::post(io_, asio::bind_allocator(wake_memory_.allocator(), [this] { woken_.store(false); }));
 }
 
 std::unique_ptr<engine::ControlPlane> makeControlPlane(Config config,

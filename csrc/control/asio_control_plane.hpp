@@ -15,7 +15,7 @@
 #include "control/clients/clients.hpp"
 #include "control/connection.hpp"
 #include "control/control_plane.hpp"
-#include "control/handler_room.hpp"
+#include "control/handler_memory.hpp"
 #include "control/link/links.hpp"
 #include "control/record.hpp"
 
@@ -35,7 +35,7 @@ class AsioControlPlane final : public engine::ControlPlane {
   void connect(PeerId peer, const std::string& record, Duration limit) override;
   bool send(PeerId peer, std::span<const std::byte> frame) override;
   void onEnded(PeerId peer, const std::string& how) override;
-  void ping(PeerId peer, const engine::LaneNote& note) override;
+  void ping(PeerId peer, const engine::TransportNote& note) override;
   void shutdown(std::uint32_t limit_ms) override;
   void watch(int fd) override;
   void wait(Duration max) override;
@@ -45,7 +45,7 @@ class AsioControlPlane final : public engine::ControlPlane {
   bool endsUnheard() override;
   bool endUnheard(PeerId id) override;
   void openStream(PeerId id, std::uint64_t key) override;
-  engine::LinkLane* links() override { return &links_.peers(); }
+  engine::LinkTransport* links() override { return &links_.peers(); }
   engine::ControlCounters counters() const override { return counters_; }
 
  private:
@@ -165,9 +165,9 @@ class AsioControlPlane final : public engine::ControlPlane {
   engine::ControlObserver& observer_;
   engine::DriveLock& drive_lock_;
   engine::ControlCounters counters_;
-  HandlerRoom watch_room_;  // before io_, which may end with handlers in them
-  HandlerRoom wake_room_;
-  HandlerRoom short_sleep_room_;
+  HandlerMemory watch_memory_;  // before io_, which may end with handlers in them
+  HandlerMemory wake_memory_;
+  HandlerMemory short_sleep_memory_;
   asio::io_context io_;
   asio::executor_work_guard<asio::io_context::executor_type> work_;
   asio::ip::tcp::acceptor acceptor_;

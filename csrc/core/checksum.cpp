@@ -13,7 +13,7 @@ using detail::Pass;
 namespace {
 
 std::size_t setsOf(std::size_t bytes) {
-  return std::min((bytes + RunningChecksum::kBand - 1) / RunningChecksum::kBand,
+  return std::min((bytes + RunningChecksum::kChecksumBlock - 1) / RunningChecksum::kChecksumBlock,
                   RunningChecksum::kSets);
 }
 
@@ -32,24 +32,26 @@ std::uint32_t replaceWithChecksum(std::byte* to, std::span<const std::byte> from
   return RunningChecksum().replaceEnd(to, from, before, saved);
 }
 
-bool copyIfIntact(std::byte* to, std::span<const std::byte> from, const Marks& marks,
-                  std::uint32_t sum, Store how, AesWidth most) {
-  constexpr std::size_t kBand = RunningChecksum::kBand, kStep = RunningChecksum::kStep;
+bool copyIfIntact(std::byte* to, std::span<const std::byte> from,
+                  const IntermediateChecksums& intermediates, std::uint32_t sum, Store how,
+                  AesWidth most) {
+  constexpr std::size_t kChecksumBlock = RunningChecksum::kChecksumBlock,
+                        kStep = RunningChecksum::kStep;
   RunningChecksum running(most);
-  Marks seen{};
-  running.markInto(&seen);
+  IntermediateChecksums seen{};
+  running.storeIntermediatesIn(&seen);
   running.zeroSetsUpTo(from.size());
   // Only whole lines go past the caches; what is in front of the first is copied last.
   const std::size_t head = std::min(-reinterpret_cast<std::uintptr_t>(to) % 64, from.size());
   Pass copy = Pass{from.data(), from.size(), to, nullptr, how}.after(head);
   bool intact = true;
-  for (std::size_t band = 0, at = 0; intact; ++band, at += kBand) {
-    const bool last = band == marks.size() || from.size() - at <= kBand;
-    const auto next = last ? from.subspan(at) : from.subspan(at, kBand);
+  for (std::size_t block = 0, at = 0; intact; ++block, at += kChecksumBlock) {
+    const bool last = block == intermediates.size() || from.size() - at <= kChecksumBlock;
+    const auto next = last ? from.subspan(at) : from.subspan(at, kChecksumBlock);
     const std::size_t right = next.data() > copy.from ? next.data() - copy.from : 0;
     const std::size_t both = detail::takeBeside(
-        running.width_, next.data(), copy, std::min({right, next.size(), kBand}) / kStep * kStep,
-        running.lanesAt(at));
+        running.width_, next.data(), copy,
+        std::min({right, next.size(), kChecksumBlock}) / kStep * kStep, running.lanesAt(at));
     running.advance(both);
     copy = copy.after(both);
     if (last) {
@@ -57,7 +59,7 @@ bool copyIfIntact(std::byte* to, std::span<const std::byte> from, const Marks& m
       break;
     }
     running.add(next.subspan(both));
-    intact = seen[band] == marks[band];
+    intact = seen[block] == intermediates[block];
   }
   if (intact) {
     std::copy_n(from.data(), head, to);
@@ -99,10 +101,12 @@ void RunningChecksum::zeroSetsUpTo(std::size_t bytes) {
 }
 
 void RunningChecksum::advance(std::size_t bytes) {
-  std::size_t band = taken_ / kBand;
+  std::size_t block = taken_ / kChecksumBlock;
   taken_ += bytes;
-  for (; marks_ != nullptr && band < std::min(taken_ / kBand, marks_->size()); ++band) {
-    (*marks_)[band] = crc32c({lanesAt(band * kBand), kStep});
+  for (; intermediates_ != nullptr &&
+         block < std::min(taken_ / kChecksumBlock, intermediates_->size());
+       ++block) {
+    (*intermediates_)[block] = crc32c({lanesAt(block * kChecksumBlock), kStep});
   }
 }
 
@@ -112,15 +116,16 @@ Pass RunningChecksum::take(Pass pass) {
   zeroSetsUpTo(taken_ + pass.size / kStep * kStep);
   while (pass.size >= kStep) {
     std::size_t bytes = 0;
-    if (taken_ % kBand == 0 && pass.size >= kSets * kBand) {
+    if (taken_ % kChecksumBlock == 0 && pass.size >= kSets * kChecksumBlock) {
       std::array<std::byte*, kSets> lanes{};
-      for (std::size_t k = 0; k < kSets; ++k) lanes[k] = lanesAt(taken_ + k * kBand);
-      Pass bands = pass;
-      if (marks_ != nullptr) bands.size = kSets * kBand;  // more would overwrite what they are of
-      bytes = detail::takeBands(width_, bands, lanes);
+      for (std::size_t k = 0; k < kSets; ++k) lanes[k] = lanesAt(taken_ + k * kChecksumBlock);
+      Pass blocks = pass;
+      if (intermediates_ != nullptr)
+        blocks.size = kSets * kChecksumBlock;  // more would overwrite what they are of
+      bytes = detail::takeBlocks(width_, blocks, lanes);
     }
     if (bytes == 0) {
-      bytes = std::min(pass.size / kStep * kStep, kBand - taken_ % kBand);
+      bytes = std::min(pass.size / kStep * kStep, kChecksumBlock - taken_ % kChecksumBlock);
       detail::takeSteps(width_, pass, bytes, lanesAt(taken_));
     }
     advance(bytes);

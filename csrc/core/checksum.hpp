@@ -39,12 +39,13 @@ std::uint32_t replaceWithChecksum(std::byte* to, std::span<const std::byte> from
 
 // What lets a band count before the rest has been read: the CRC32C of its set of lanes after it.
 // For the first bands of a payload; what follows has only the checksum.
-using Marks = std::array<std::uint32_t, 15>;
+using IntermediateChecksums = std::array<std::uint32_t, 15>;
 
 // Copies only what has proved right, and yet in one pass: a band while the next one is checked.
 // False: `from` is damaged; some of the bands before the damage may have been copied.
-bool copyIfIntact(std::byte* to, std::span<const std::byte> from, const Marks& marks,
-                  std::uint32_t sum, Store how, AesWidth most = AesWidth::whole_lines);
+bool copyIfIntact(std::byte* to, std::span<const std::byte> from,
+                  const IntermediateChecksums& intermediates, std::uint32_t sum, Store how,
+                  AesWidth most = AesWidth::whole_lines);
 
 namespace detail {
 struct Pass;
@@ -54,14 +55,16 @@ struct Pass;
 class RunningChecksum {
  public:
   static constexpr std::size_t kStep = 128;
-  static constexpr std::size_t kBand = 16 * 1024;
+  static constexpr std::size_t kChecksumBlock = 16 * 1024;
   static constexpr std::size_t kSets = 4;
 
   RunningChecksum() : RunningChecksum(AesWidth::whole_lines) {}
   // With no instructions beyond those; the bits are the same.
   explicit RunningChecksum(AesWidth most) : width_(std::min(most, widestAes())) {}
 
-  void markInto(Marks* marks) { marks_ = marks; }  // before the first step
+  void storeIntermediatesIn(IntermediateChecksums* intermediates) {
+    intermediates_ = intermediates;
+  }  // before the first step
 
   void add(std::span<const std::byte> steps);  // whole ones
   // Copies them too; others may be told of the copy after end().
@@ -70,7 +73,7 @@ class RunningChecksum {
   // For a loop that takes the first steps by itself, as said above: how many bytes it is going to
   // take, and then the lanes of the byte at each place.
   void beginWith(std::size_t bytes);
-  std::byte* lanesAt(std::size_t place) { return &lanes_[place / kBand % kSets * kStep]; }
+  std::byte* lanesAt(std::size_t place) { return &lanes_[place / kChecksumBlock % kSets * kStep]; }
 
   // With the last bytes, however many: as checksum(), copyWithChecksum(), replaceWithChecksum().
   std::uint32_t end(std::span<const std::byte> rest, std::uint32_t before = 0);
@@ -79,8 +82,8 @@ class RunningChecksum {
                            Store saved);
 
  private:
-  friend bool copyIfIntact(std::byte*, std::span<const std::byte>, const Marks&, std::uint32_t,
-                           Store, AesWidth);
+  friend bool copyIfIntact(std::byte*, std::span<const std::byte>, const IntermediateChecksums&,
+                           std::uint32_t, Store, AesWidth);
   void advance(std::size_t bytes);
   void zeroSetsUpTo(std::size_t bytes);
   detail::Pass take(detail::Pass pass);
@@ -89,7 +92,7 @@ class RunningChecksum {
   // A set is zeroed when its first band comes: all of them would be much of a small sum's time.
   alignas(16) std::array<std::byte, kSets * kStep> lanes_;
   std::size_t taken_ = 0;
-  Marks* marks_ = nullptr;
+  IntermediateChecksums* intermediates_ = nullptr;
   AesWidth width_;
   bool past_ = false;
 };

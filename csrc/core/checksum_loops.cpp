@@ -19,7 +19,7 @@ namespace {
 constexpr std::size_t kLanes = 8;
 constexpr std::size_t kRow = kLanes * 16;  // bytes
 static_assert(kRow == RunningChecksum::kStep);
-constexpr std::size_t kBand = RunningChecksum::kBand;
+constexpr std::size_t kChecksumBlock = RunningChecksum::kChecksumBlock;
 constexpr std::size_t kSets = RunningChecksum::kSets;
 
 constexpr std::uint8_t timesTwo(std::uint8_t value) {  // in GF(2^8) modulo x^8 + x^4 + x^3 + x + 1
@@ -266,12 +266,13 @@ __attribute__((target("avx512f"))) void putLine(std::byte* to, const __m512i& va
 // One stream leaves a processor waiting: it fetches ahead by itself, but only so far in each page.
 // All rows are loaded before any is stored, as their places agree in the last 12 bits (trails()).
 template <Copy copy, Copy saved>
-__attribute__((target("avx512f,vaes"))) void bands(const Pass pass, std::size_t bytes,
-                                                   const std::array<std::byte*, kSets>& lanes) {
+__attribute__((target("avx512f,vaes"))) void blocks(const Pass pass, std::size_t bytes,
+                                                    const std::array<std::byte*, kSets>& lanes) {
   constexpr std::size_t kLines = 2 * kSets, kAhead = 1024;
-  const auto placeOf = [](std::size_t line) { return line / 2 * kBand + line % 2 * 64; };
+  const auto placeOf = [](std::size_t line) { return line / 2 * kChecksumBlock + line % 2 * 64; };
   const auto after = [](std::size_t at, std::size_t step) {
-    return at + step + (at % kBand + step < kBand ? 0 : (kSets - 1) * kBand);
+    return at + step +
+           (at % kChecksumBlock + step < kChecksumBlock ? 0 : (kSets - 1) * kChecksumBlock);
   };
   __m512i state[kLines], value[kLines], old[kLines];
 #pragma GCC unroll 8
@@ -316,13 +317,13 @@ auto loopFor(AesWidth width, const Pass& pass) {
   return trails(pass.to, pass.from) ? rowsAhead : rows<Copy::past>;
 }
 
-auto bandsFor(const Pass& pass) {
-  if (pass.to == nullptr) return bands<Copy::none, Copy::none>;
+auto blocksFor(const Pass& pass) {
+  if (pass.to == nullptr) return blocks<Copy::none, Copy::none>;
   if (pass.before != nullptr) {
-    return goesPast(pass, 64) ? bands<Copy::through, Copy::past>
-                              : bands<Copy::through, Copy::through>;
+    return goesPast(pass, 64) ? blocks<Copy::through, Copy::past>
+                              : blocks<Copy::through, Copy::through>;
   }
-  return goesPast(pass, 64) ? bands<Copy::past, Copy::none> : bands<Copy::through, Copy::none>;
+  return goesPast(pass, 64) ? blocks<Copy::past, Copy::none> : blocks<Copy::through, Copy::none>;
 }
 
 }  // namespace
@@ -331,11 +332,11 @@ void takeSteps(AesWidth width, const Pass& pass, std::size_t bytes, std::byte* l
   loopFor(width, pass)(pass, bytes, lanes);
 }
 
-std::size_t takeBands(AesWidth width, const Pass& pass,
-                      const std::array<std::byte*, kSets>& lanes) {
+std::size_t takeBlocks(AesWidth width, const Pass& pass,
+                       const std::array<std::byte*, kSets>& lanes) {
   if (width != AesWidth::whole_lines) return 0;
-  const std::size_t bytes = pass.size / (kSets * kBand) * (kSets * kBand);
-  bandsFor(pass)(pass, bytes, lanes);
+  const std::size_t bytes = pass.size / (kSets * kChecksumBlock) * (kSets * kChecksumBlock);
+  blocksFor(pass)(pass, bytes, lanes);
   return bytes;
 }
 
@@ -398,7 +399,7 @@ auto loopFor(AesWidth, const Pass&) { return portable; }
 void takeSteps(AesWidth width, const Pass& pass, std::size_t bytes, std::byte* lanes) {
   loopFor(width, pass)(pass, bytes, lanes);
 }
-std::size_t takeBands(AesWidth, const Pass&, const std::array<std::byte*, kSets>&) { return 0; }
+std::size_t takeBlocks(AesWidth, const Pass&, const std::array<std::byte*, kSets>&) { return 0; }
 std::size_t takeBeside(AesWidth, const std::byte*, const Pass&, std::size_t, std::byte*) {
   return 0;
 }

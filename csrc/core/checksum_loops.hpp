@@ -27,8 +27,8 @@ void takeSteps(AesWidth width, const Pass& pass, std::size_t bytes, std::byte* l
 
 // A band for each set of lanes side by side, again and again; `lanes` in the order of the bands.
 // Returns how many bytes that were: none where there is no such loop.
-std::size_t takeBands(AesWidth width, const Pass& pass,
-                      const std::array<std::byte*, RunningChecksum::kSets>& lanes);
+std::size_t takeBlocks(AesWidth width, const Pass& pass,
+                       const std::array<std::byte*, RunningChecksum::kSets>& lanes);
 
 // Whole steps of one band at `data` into its lanes, and meanwhile as many bytes of `copy`, whose
 // place begins on a line. Returns how many: none where there is no such loop.

@@ -15,16 +15,17 @@ void eachField(auto&& f, auto& m) {
   if constexpr (std::same_as<Message, msg::Leave>) f(m.rank, m.for_next_view, m.behind);
   if constexpr (std::same_as<Message, msg::Enter>) f(m.seq, m.shape, m.members);
   if constexpr (std::same_as<Message, msg::Offer>) f(m.id, m.tag, m.bytes, m.blocks);
-  if constexpr (std::same_as<Message, msg::Want>) f(m.seq, m.part, m.shape, m.direct);
+  if constexpr (std::same_as<Message, msg::Want>) f(m.seq, m.chunk, m.shape, m.direct);
   if constexpr (std::same_as<Message, msg::Quit>) f(m.seq, m.why, m.culprits, m.by_receiver);
   if constexpr (std::same_as<Message, msg::Ask>) f(m.about, m.owing, m.silent, m.missing);
   if constexpr (std::same_as<Message, msg::Status>) {
-    f(m.in, m.entered, m.stuck, m.waited, m.starts, m.about, m.shape, m.words, m.results, m.slow,
-      m.quiet, m.damaged, m.hears, m.lost, m.ended, m.told, m.declines, m.patient, m.excused);
+    f(m.in, m.entered, m.stuck, m.waited, m.starts, m.about, m.shape, m.contributions, m.results,
+      m.slow, m.quiet, m.damaged, m.hears, m.lost, m.ended, m.told, m.declines, m.patient,
+      m.excused);
   }
   if constexpr (std::same_as<Message, msg::Out>) f(m.ranks, m.why, m.instead, m.against);
-  if constexpr (std::same_as<Message, msg::Next>) f(m.maker, m.reached, m.view);
-  if constexpr (std::same_as<Message, msg::Huddle>) f(m.handle);
+  if constexpr (std::same_as<Message, msg::Next>) f(m.coordinator, m.reached, m.view);
+  if constexpr (std::same_as<Message, msg::FastPathMemory>) f(m.handle);
 }
 
 struct FieldWriter {
@@ -180,30 +181,30 @@ struct Describe {
            " bytes";
   }
   std::string operator()(const msg::Want& m) const {
-    return "WANT" + text(m.seq) + " chunk " + std::to_string(m.part.value);
+    return "WANT" + text(m.seq) + " chunk " + std::to_string(m.chunk.value);
   }
   std::string operator()(const msg::Quit& m) const {
     return "QUIT" + text(m.seq) + text(" because of", m.culprits);
   }
   std::string operator()(const msg::Ask& m) const { return "ASK about" + text(m.about); }
   std::string operator()(const msg::Status& m) const {
-    if (m.declines) return "STATUS follows a lower chair";
+    if (m.declines) return "STATUS follows a lower coordinator";
     return "STATUS has entered" + text(m.entered) +
            (m.stuck == Seq{} ? ""
                              : ", waits in" + text(m.stuck) + " for " + milliseconds(m.waited)) +
-           text(" words of", m.words) + text(" results of", m.results) + text(" slow", m.slow) +
-           text(" quiet", m.quiet) + text(" lost", m.lost) + text(" ended", m.ended) +
-           text(", unasked by", m.told);
+           text(" contributions of", m.contributions) + text(" results of", m.results) +
+           text(" slow", m.slow) + text(" quiet", m.quiet) + text(" lost", m.lost) +
+           text(" ended", m.ended) + text(", unasked by", m.told);
   }
   std::string operator()(const msg::Out& m) const {
     return "OUT" + text("", m.ranks) + " (" + name(m.why) + ")";
   }
   std::string operator()(const msg::Next& m) const {
     if (m.view) return "NEXT view " + describe(*m.view);
-    return "NEXT by rank " + std::to_string(m.maker.value) + ", after step " +
+    return "NEXT by rank " + std::to_string(m.coordinator.value) + ", after step " +
            std::to_string(m.reached);
   }
-  std::string operator()(const msg::Huddle&) const { return "HUDDLE"; }
+  std::string operator()(const msg::FastPathMemory&) const { return "FAST_PATH"; }
 };
 
 }  // namespace

@@ -39,10 +39,10 @@ struct Offer {
 };
 // Send it: the message that a receive has matched, or that part, which has not come whole.
 struct Want {
-  static constexpr ChunkIndex kNoPart{~0U};  // tells a miner that the round has begun
+  static constexpr ChunkIndex kNoChunk{~0U};  // tells a miner that the round has begun
 
   Seq seq;
-  ChunkIndex part{};
+  ChunkIndex chunk{};
   RoundShape shape{};
   bool direct = false;  // send the contribution to the reducer, without the relay
 };
@@ -76,19 +76,19 @@ struct Ask {
   Seq about;
   ContributorSet owing;      // for these all others wait, …
   bool silent = false;       // … who do not answer
-  ContributorSet missing{};  // fault/roster/verdict.hpp
+  ContributorSet missing{};  // fault/protocol/eviction.hpp
 };
 // The answer; or unasked, to make the chair ask.
 struct Status {
-  ContributorSet in;       // by the sender's roster
-  Seq entered;             // the newest round
-  Seq stuck;               // the oldest one that the sender is in; 0: it is in none
-  Duration waited{};       // for so long nothing has come in its rounds
-  bool starts = false;     // that round is one of the first of its kind, which may take long
-  Seq about;               // 0: it has not come to the round that was asked about
-  RoundShape shape;        // … else what it called there
-  ContributorSet words;    // whose words it lacks there …
-  ContributorSet results;  // … and whose results
+  ContributorSet in;             // by the sender's roster
+  Seq entered;                   // the newest round
+  Seq stuck;                     // the oldest one that the sender is in; 0: it is in none
+  Duration waited{};             // for so long nothing has come in its rounds
+  bool starts = false;           // that round is one of the first of its kind, which may take long
+  Seq about;                     // 0: it has not come to the round that was asked about
+  RoundShape shape;              // … else what it called there
+  ContributorSet contributions;  // whose words it lacks there …
+  ContributorSet results;        // … and whose results
   ContributorSet slow;     // these alone it has waited for most of the time, and for a patience
   ContributorSet quiet;    // nothing at all has come from these for long …
   ContributorSet damaged;  // … or it was damaged, again and again
@@ -107,16 +107,16 @@ struct Out {
   std::optional<RoundShape> instead{};  // schema: what most others have …
   std::optional<RoundShape> against{};  // … or one half, and this the other one: then all are out
 };
-// The sender's word on the next view (fault/membership/ballot.hpp).
+// The sender's word on the next view (fault/membership/view_change.hpp).
 struct Next {
-  Rank maker;                      // from whom alone it takes the view …
+  Rank coordinator;                // from whom alone it takes the view …
   std::uint64_t reached = 0;       // … and passes no boundary after this one before …
   std::optional<NextView> view{};  // … or the view, if it has it
   bool operator==(const Next&) const = default;
 };
 // From rank 0 of a group on one host: where the memory for huddles is
-// (engine/fast_path/huddle.hpp).
-struct Huddle {
+// (engine/fast_path/fast_path.hpp).
+struct FastPathMemory {
   std::uint32_t handle = 0;
 };
 
@@ -124,7 +124,7 @@ struct Huddle {
 
 using ControlBody =
     std::variant<msg::Join, msg::Leave, msg::Enter, msg::Offer, msg::Want, msg::Quit, msg::Ask,
-                 msg::Status, msg::Out, msg::Next, msg::Huddle>;
+                 msg::Status, msg::Out, msg::Next, msg::FastPathMemory>;
 
 struct ControlMessage {
   GroupId group;

@@ -18,8 +18,8 @@ enum class Algorithm : std::uint8_t {
   host_backend,
   strict_direct,
   strict_striped,
-  fast_path,      // engine/fast_path/huddle.hpp
-  pairwise,       // engine/fast_path/duet.hpp
+  fast_path,      // engine/fast_path/fast_path.hpp
+  pairwise,       // engine/fast_path/pairwise.hpp
   gpu_butterfly,  // CUDA kernels average between the hosts
 };
 const char* name(Algorithm algorithm);

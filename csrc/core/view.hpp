@@ -38,7 +38,7 @@ struct NextView {
 // Does that member go on? A joiner's slot is not that of the process which had it before.
 bool stays(const NextView& view, Rank member);
 
-// What a boundary says (fault/membership/ballot.hpp).
+// What a boundary says (fault/membership/view_change.hpp).
 struct Boundary {
   enum class Kind : std::uint8_t {
     pass,       // go on in this view

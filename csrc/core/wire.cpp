@@ -31,10 +31,10 @@ struct Fixed {
   std::uint32_t payload_checksum;
   float weight;
   std::uint16_t attempt;
-  std::uint16_t witness;
+  std::uint16_t result_digest;
 };
 constexpr std::size_t kFixedBytes = 60;
-static_assert(sizeof(Fixed) == 64 && offsetof(Fixed, witness) == kFixedBytes - 2);
+static_assert(sizeof(Fixed) == 64 && offsetof(Fixed, result_digest) == kFixedBytes - 2);
 
 std::size_t extensionBytes(MessageType type, std::uint16_t flags) {
   switch (type) {
@@ -46,7 +46,7 @@ std::size_t extensionBytes(MessageType type, std::uint16_t flags) {
              ((flags & kPassedOn) != 0 ? kShapeBytes : 0) +
              ((flags & kNonFiniteDropped) != 0 ? kSetBytes : 0);
     case MessageType::block:
-    case MessageType::piece: return (flags & kMarked) != 0 ? sizeof(Marks) : 0;
+    case MessageType::piece: return (flags & kMarked) != 0 ? sizeof(IntermediateChecksums) : 0;
   }
   return 0;
 }
@@ -81,8 +81,8 @@ void writeExtension(const DataHeader& header, std::byte* to) {
     writeSets({&header.contributors});
     if ((header.flags & kNonFiniteDropped) != 0) writeSets({&header.nonfinite});
   } else if ((header.flags & kMarked) != 0) {
-    static_assert(kHeaderBytes + sizeof(Marks) <= kMaxEncodedHeader);
-    std::memcpy(to, header.marks.data(), sizeof(Marks));
+    static_assert(kHeaderBytes + sizeof(IntermediateChecksums) <= kMaxEncodedHeader);
+    std::memcpy(to, header.intermediates.data(), sizeof(IntermediateChecksums));
   }
 }
 
@@ -112,7 +112,8 @@ bool readExtension(std::span<const std::byte> bytes, DataHeader& out) {
     readSets({&out.contributors});
     if ((out.flags & kNonFiniteDropped) != 0) readSets({&out.nonfinite});
   } else if ((out.flags & kMarked) != 0) {
-    for (std::uint32_t& mark : out.marks) mark = reader.read<std::uint32_t>();
+    for (std::uint32_t& intermediate : out.intermediates)
+      intermediate = reader.read<std::uint32_t>();
   }
   return reader.exhausted();
 }
@@ -136,7 +137,7 @@ void encode(const DataHeader& header, EncodedHeader& out) {
   fixed.payload_checksum = header.payload_checksum;
   fixed.weight = header.weight;
   fixed.attempt = header.attempt;
-  fixed.witness = header.witness;
+  fixed.result_digest = header.result_digest;
   std::memcpy(out.bytes.data(), &fixed, kFixedBytes);
   writeExtension(header, out.bytes.data() + kHeaderBytes);
   out.size = static_cast<std::uint32_t>(kHeaderBytes + extensionBytes(header.type, header.flags));
@@ -160,7 +161,7 @@ ParseError parse(std::span<const std::byte> bytes, DataHeader& out) {
                               : type == MessageType::contribution ? kOfContribution
                                                                   : kMarked;
   const bool legal = (fixed.flags & ~known) == 0 &&
-                     (fixed.witness == 0 || type == MessageType::contribution) &&
+                     (fixed.result_digest == 0 || type == MessageType::contribution) &&
                      fixed.src < kMaxRanks && fixed.seq != 0 && fixed.schema != 0;
   if (!legal) return ParseError::range;
   out = DataHeader{};
@@ -177,7 +178,7 @@ ParseError parse(std::span<const std::byte> bytes, DataHeader& out) {
   out.payload_checksum = fixed.payload_checksum;
   out.weight = fixed.weight;
   out.attempt = fixed.attempt;
-  out.witness = fixed.witness;
+  out.result_digest = fixed.result_digest;
   return readExtension(bytes.subspan(kHeaderBytes), out) ? ParseError::none : ParseError::range;
 }
 

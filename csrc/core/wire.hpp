@@ -54,8 +54,8 @@ struct DataHeader {
   std::uint32_t payload_checksum = 0;  // core/checksum.hpp; 0 and unchecked with integrity="header"
   float weight = 1.0F;                 // of the contribution: the sum of those it stands for
   // Of a contribution: what its sender got from one reducer some rounds ago
-  // (fault/validation/witness.hpp).
-  std::uint16_t witness = 0;
+  // (fault/validation/digest_check.hpp).
+  std::uint16_t result_digest = 0;
 
   // Extension of a contribution, and of a result with kPassedOn: lets its maker open the round
   // before its own rank enters.
@@ -67,7 +67,7 @@ struct DataHeader {
   double weight_sum = 0.0;
   // Of both: the oldest round with which the sender, or for a result anybody, is not through.
   Seq open;
-  Marks marks{};  // the extension with kMarked
+  IntermediateChecksums intermediates{};  // the extension with kMarked
 
   bool operator==(const DataHeader&) const = default;
 };

@@ -18,7 +18,7 @@ class Command {
   Command(Action&& action) {  // NOLINT(google-explicit-constructor): as std::function
     using Stored = std::decay_t<Action>;
     if constexpr (fits<Stored>()) {
-      ::new (static_cast<void*>(room_)) Stored(std::forward<Action>(action));
+      ::new (static_cast<void*>(storage_)) Stored(std::forward<Action>(action));
       kind_ = &kInside<Stored>;
     } else {
       *this = [stored = std::make_unique<Stored>(std::forward<Action>(action))] { (*stored)(); };
@@ -34,13 +34,13 @@ class Command {
   }
   ~Command() { reset(); }
 
-  void operator()() { kind_->run(room_); }
+  void operator()() { kind_->run(storage_); }
   void reset() {
-    if (kind_ != nullptr) std::exchange(kind_, nullptr)->destroy(room_);
+    if (kind_ != nullptr) std::exchange(kind_, nullptr)->destroy(storage_);
   }
 
  private:
-  static constexpr std::size_t kRoom = 336;
+  static constexpr std::size_t kCapacity = 336;
   struct Kind {
     void (*run)(void* stored);
     void (*move)(void* from, void* to);  // and destroys what it leaves
@@ -48,7 +48,7 @@ class Command {
   };
   template <class Stored>
   static constexpr bool fits() {
-    return sizeof(Stored) <= kRoom && alignof(Stored) <= alignof(std::max_align_t) &&
+    return sizeof(Stored) <= kCapacity && alignof(Stored) <= alignof(std::max_align_t) &&
            std::is_nothrow_move_constructible_v<Stored>;
   }
   template <class Stored>
@@ -61,12 +61,12 @@ class Command {
       [](void* stored) { std::destroy_at(static_cast<Stored*>(stored)); }};
 
   void take(Command& other) {
-    if (other.kind_ != nullptr) other.kind_->move(other.room_, room_);
+    if (other.kind_ != nullptr) other.kind_->move(other.storage_, storage_);
     kind_ = std::exchange(other.kind_, nullptr);
   }
 
   const Kind* kind_ = nullptr;  // nullptr: empty
-  alignas(std::max_align_t) std::byte room_[kRoom];
+  alignas(std::max_align_t) std::byte storage_[kCapacity];
 };
 
 }  // namespace papilio::engine

@@ -37,7 +37,7 @@ struct EngineContext {
   BlockPool pool{kStagingBudget};
   std::unique_ptr<Transport> transport;
   std::unique_ptr<ControlPlane> control;
-  LinkLane* links = nullptr;  // of the control plane, once a peer has a link
+  LinkTransport* links = nullptr;  // of the control plane, once a peer has a link
   std::multimap<Time, std::function<void()>> timers;
   // A name is a literal, so nearly always the same pointer: found without comparing its letters.
   std::vector<std::pair<const char*, double>> counters;

@@ -40,7 +40,7 @@ enum class DownCause : std::uint8_t {
 const char* name(DownCause cause);
 
 // In a ping: what its sender has got from the receiver over the data lane.
-struct LaneNote {
+struct TransportNote {
   std::uint64_t messages = 0;
   Duration quiet{};  // since data last came from anybody, or went to anybody
 };
@@ -62,7 +62,7 @@ struct ControlObserver {
   // One frame, valid during the call.
   virtual void onFrame(PeerId peer, std::span<const std::byte> frame) = 0;
   // A ping, which is answered already.
-  virtual void onPing(PeerId peer, const LaneNote& note) = 0;
+  virtual void onPing(PeerId peer, const TransportNote& note) = 0;
   // A ping was answered: round-trip time. Also proof of life of the peer's progress thread.
   virtual void onPong(PeerId peer, Duration rtt) = 0;
   // The result of ControlPlane::openStream(), at either end.
@@ -71,17 +71,17 @@ struct ControlObserver {
   virtual void onNewPeer(const std::string& /*record*/) {}
   // The peer's link ended long ago and has been freed. connect() throws for its record from now on.
   virtual void onPeerForgotten(PeerId) {}
-  // As TransportObserver::onMessage(), from within LinkLane::deliver().
+  // As TransportObserver::onMessage(), from within LinkTransport::deliver().
   virtual void onLinkMessage(PeerId, std::span<const std::byte> /*header*/,
                              std::span<const std::byte> /*payload*/) {}
-  // LinkLane::hasRoom() has returned false, and would now return true.
+  // LinkTransport::hasRoom() has returned false, and would now return true.
   virtual void onLinkRoom(PeerId) {}
 };
 
 // Some peers have an encrypted link, which carries their data instead of the Transport.
-class LinkLane {
+class LinkTransport {
  public:
-  virtual ~LinkLane() = default;
+  virtual ~LinkTransport() = default;
   virtual bool carries(PeerId peer) const = 0;  // known after ControlPlane::connect()
   virtual bool hasRoom(PeerId peer) = 0;
   // Copies the message. `pace` is in bytes per second; zero means no limit.
@@ -90,7 +90,7 @@ class LinkLane {
   // Reports the messages that wait() has read. They are not reported earlier, because the engine
   // must first check whether its process was paused. Returns false if there were none.
   virtual bool deliver() = 0;
-  virtual std::string name(PeerId peer) const = 0;     // as Transport::laneName()
+  virtual std::string name(PeerId peer) const = 0;     // as Transport::transportName()
   virtual std::string trouble(PeerId peer) const = 0;  // why the last call to it failed
 };
 
@@ -122,7 +122,7 @@ class ControlPlane {
   // The caller knows that the peer's process has ended: it goes down now. `how`: for people.
   virtual void onEnded(PeerId peer, const std::string& how) = 0;
   // Asks for an onPong; at most one outstanding per peer, further calls are ignored.
-  virtual void ping(PeerId peer, const LaneNote& note) = 0;
+  virtual void ping(PeerId peer, const TransportNote& note) = 0;
   // For so long the peer's host has acknowledged nothing, though it was asked to.
   virtual Duration hostSilence(PeerId) const { return {}; }
   // Says goodbye to everybody, flushes at most `limit_ms`, closes everything.
@@ -148,7 +148,7 @@ class ControlPlane {
   // For kTransportStream there is one attempt, and the dialer must not write before the other end
   // has. Other keys are retried until kSocketLimit, and both ends may write at once.
   virtual void openStream(PeerId, std::uint64_t /*key*/) {}
-  virtual LinkLane* links() { return nullptr; }
+  virtual LinkTransport* links() { return nullptr; }
   virtual ControlCounters counters() const = 0;
 };
 

@@ -30,7 +30,7 @@ class Clipping;  // engine/validation/clipping.hpp
 
 // How the engine gets its lanes; both factories run on the progress thread. The drive lock outlives
 // them.
-struct LaneFactory {
+struct TransportFactory {
   std::function<std::unique_ptr<Transport>(TransportObserver&, ProcessId self)> transport;
   std::function<std::unique_ptr<ControlPlane>(ControlObserver&, PeerHello self, DriveLock&)>
       control;
@@ -40,7 +40,7 @@ enum class LogLevel : std::uint8_t { debug, info, warn, error, off };
 using LogFn = std::function<void(LogLevel, const std::string& line)>;
 
 struct EngineConfig {
-  LaneFactory lanes;
+  TransportFactory transports;
   LogFn log;             // one line per event; called on the progress thread
   std::string versions;  // goes into the handshake
 };
@@ -178,7 +178,7 @@ struct PeerInfo {
   Rank rank;
   fault::PeerState state = fault::PeerState::live;
   Incarnation incarnation;
-  std::string lane;
+  std::string transport;
   std::string address;
   double rtt = 0;        // seconds; 0 when unknown
   double goodput = 0;    // bytes/s received from it; 0 when unknown
@@ -238,7 +238,7 @@ class Group {
   virtual std::map<Rank, std::string> waitReady(Duration limit) = 0;
   // Issue order is program order. Sequence numbers start at 1. Never blocks, but that a sum
   // that is `awaited` waits a moment for the others, and may be over when this returns
-  // (huddle.hpp).
+  // (fast_path.hpp).
   virtual Seq submit(AllreduceRequest request, std::optional<Duration> timeout, DoneFn done) = 0;
   virtual Seq submit(StrictRequest request, std::optional<Duration> timeout, DoneFn done) = 0;
   // Attempts only the fast path, without building a request. Unless `sum` is then `done`, the

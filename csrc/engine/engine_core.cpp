@@ -42,15 +42,15 @@ void EngineCore::launch() {
   }
 }
 
-void EngineCore::openLanes() {
-  context_.transport = config_.lanes.transport(receiver_, self_);
+void EngineCore::openTransports() {
+  context_.transport = config_.transports.transport(receiver_, self_);
   context_.pool.useArena(context_.transport->arena());
   PeerHello hello;
   hello.process = self_;
   hello.incarnation = context_.incarnation;
   hello.versions = config_.versions;
   hello.data_address = context_.transport->localAddress();
-  context_.control = config_.lanes.control(receiver_, std::move(hello), drive_lock_);
+  context_.control = config_.transports.control(receiver_, std::move(hello), drive_lock_);
   context_.record = context_.control->localRecord();
   context_.control->watch(context_.transport->eventFd());
 }
@@ -59,7 +59,7 @@ void EngineCore::main(std::promise<void>& started) {
   pthread_setname_np(pthread_self(), "papilio-engine");
   const std::lock_guard mine(drive_lock_);
   try {
-    openLanes();
+    openTransports();
   } catch (...) {
     context_.control.reset();
     context_.transport.reset();
@@ -294,7 +294,7 @@ void EngineCore::teardown() {
     runGuarded([&group = *entry.runtime] { group.abort("the engine was shut down"); });
     runGuarded([&group = *entry.runtime] { group.abandon("the engine was shut down"); });
     if (!entry.leaving) runGuarded([&] { groups_.sayLeave(id); });
-    entry.shared->endHuddles();
+    entry.shared->endFastPath();
     std::lock_guard lock(entry.shared->mutex);
     entry.shared->aborted = entry.shared->left = true;
     entry.shared->changed.notify_all();
@@ -377,7 +377,7 @@ StatsMap EngineCore::collectStats() {
   context_.transport->addStats(out);
   for (const char* name :
        {"bytes.sent", "bytes.received", "bytes.shm.sent", "bytes.shm.received"}) {
-    out[name] += static_cast<double>(huddled_bytes_);
+    out[name] += static_cast<double>(fast_path_bytes_);
   }
   const auto control = context_.control->counters();
   out["rejected.garbage"] = static_cast<double>(control.rejected_garbage);

@@ -107,7 +107,7 @@ class EngineCore final : public Engine,
 
   // engine_core.cpp: the loop
   void main(std::promise<void>& started);
-  void openLanes();
+  void openTransports();
   void openTrace(Rank rank);
   void attend();
   bool step();
@@ -144,9 +144,9 @@ class EngineCore final : public Engine,
   BlockPool& pool() override { return context_.pool; }
   BlockRef borrow(std::span<const std::byte> payload) override { return receiver_.borrow(payload); }
   BlockRef refer(std::span<const std::byte> payload) override;
-  Transport& lane() override { return *context_.transport; }
+  Transport& transport() override { return *context_.transport; }
   std::uint64_t bytesUnderWay(PeerId to) const override { return peers_[to].in_flight_bytes; }
-  void countHuddle(std::uint64_t bytes) override { huddled_bytes_ += bytes; }
+  void countFastPath(std::uint64_t bytes) override { fast_path_bytes_ += bytes; }
   void connect(GroupId id, Rank to) override { groups_.connect(*groups_.group(id), to); }
   void sendControl(PeerId to, const ControlMessage& message) override {
     peers_.sendControl(to, message);
@@ -187,7 +187,7 @@ class EngineCore final : public Engine,
   GroupTable groups_{context_, peers_};
   SendScheduler sends_{context_, peers_};
   Receiver receiver_{context_, peers_, groups_, sends_, std::bind_front(&EngineCore::log, this)};
-  std::uint64_t huddled_bytes_ = 0;
+  std::uint64_t fast_path_bytes_ = 0;
   Time due_{};     // nothing is to be done before, unless something happens
   Time ticked_{};  // when deadlines were last looked at
   bool stopping_ = false;

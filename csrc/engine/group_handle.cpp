@@ -20,7 +20,7 @@ GroupHandle::GroupHandle(std::shared_ptr<EngineCore> engine, const GroupConfig& 
       id_(config.id),
       timeout_(config.options.timeout),
       shared_(std::move(shared)),
-      short_way_(*engine_, config, shared_) {}
+      fast_path_(*engine_, config, shared_) {}
 
 GroupHandle::~GroupHandle() {
   engine_->post([engine = engine_.get(), id = id_] { engine->groups().leave(id); });
@@ -38,10 +38,10 @@ std::map<Rank, std::string> GroupHandle::waitReady(Duration limit) {
 }
 
 void GroupHandle::attempt(Attempt& sum) {
-  if (!short_way_.takes(sum.shape)) return;
+  if (!fast_path_.takes(sum.shape)) return;
   sum.turn = std::unique_lock(order_);
   sum.issued = Ticket::Clock::now();
-  short_way_.attempt(Seq{last_.value + 1}, sum);
+  fast_path_.attempt(Seq{last_.value + 1}, sum);
   if (sum.done) ++last_.value;
 }
 
@@ -66,7 +66,7 @@ Seq GroupHandle::enqueue(Seq& last, Request request, std::optional<Duration> tim
     ticket.seq = Seq{++last.value};
     bool eligible = false;
     if constexpr (!std::is_same_v<Request, MessageRequest>) {
-      const Attempt sum = short_way_.attemptFor(ticket, request);
+      const Attempt sum = fast_path_.attemptFor(ticket, request);
       if (sum.done || sum.failure != nullptr) {
         lock.unlock();  // the DoneFn may submit again
         AttemptOutcomes::finish(ticket, sum);

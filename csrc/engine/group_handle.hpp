@@ -5,7 +5,7 @@
 
 #include "engine/engine.hpp"
 #include "engine/engine_core.hpp"
-#include "engine/fast_path/short_way.hpp"
+#include "engine/fast_path/blocking_fast_path.hpp"
 
 namespace papilio::engine {
 
@@ -57,7 +57,7 @@ class GroupHandle final : public Group {
   GroupId id_;
   Duration timeout_;
   std::shared_ptr<GroupShared> shared_;
-  ShortWay short_way_;
+  BlockingFastPath fast_path_;
   std::mutex order_;  // sequence numbers and commands in the same order
   Seq last_;
   Seq last_message_{kMessageNumbers};

@@ -55,7 +55,7 @@ struct TransportObserver {
   virtual void onMessage(PeerId from, std::span<const std::byte> header,
                          std::span<const std::byte> payload) = 0;
   // What a peer gave to sendFrame(); valid during the call.
-  virtual void onLaneFrame(PeerId from, std::span<const std::byte> frame) = 0;
+  virtual void onTransportFrame(PeerId from, std::span<const std::byte> frame) = 0;
   // The kernel has all of that send, and goes on to read its payload. It takes no room in the
   // window any more; onSendDone() may be as late as the peer's next message.
   virtual void onSendQueued(SendToken) {}
@@ -146,7 +146,7 @@ class Transport {
   // Who waits for a peer is to call progress() that often, whatever eventFd() says.
   virtual Duration longestSleep() const { return Duration::max(); }
   // "ucx tcp/lo" once known; for peers() and logs.
-  virtual std::string laneName(PeerId peer) const = 0;
+  virtual std::string transportName(PeerId peer) const = 0;
   // Where to stage what this lane is to send; nullptr for any memory. Lives as long as the lane.
   virtual Arena* arena() { return nullptr; }
   // Adds its counters by name ("bytes.ucx.sent").

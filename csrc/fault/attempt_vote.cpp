@@ -172,10 +172,10 @@ std::vector<std::size_t> divideIntoBatches(std::span<const std::uint64_t> numels
   return sizes;
 }
 
-AttemptVerdict judgeAttempt(const Votes& votes, const AttemptPlan& plan, bool drops_nonfinite) {
+AttemptDecision judgeAttempt(const Votes& votes, const AttemptPlan& plan, bool drops_nonfinite) {
   const ContributorSet members = plan.members();
-  AttemptVerdict verdict;
-  if (plan.calls == 0 || !allConfirm(votes, members)) return verdict;
+  AttemptDecision decision;
+  if (plan.calls == 0 || !allConfirm(votes, members)) return decision;
   std::uint64_t balance = 0;
   members.forEach([&](Rank rank) { balance += votes[rank.value].balance; });
   const auto hold_equal_results = [&](const ContributorSet& ranks) {
@@ -185,13 +185,14 @@ AttemptVerdict judgeAttempt(const Votes& votes, const AttemptPlan& plan, bool dr
   };
   for (const Node& node : plan.nodes) {
     if (hold_equal_results(node.ranks) && isPlausibleSum(votes, node.ranks)) continue;
-    verdict.nccl_is_corrupt = verdict.nccl_is_corrupt | node.ranks;
+    decision.nccl_is_corrupt = decision.nccl_is_corrupt | node.ranks;
   }
-  verdict.route_is_corrupt = balance != 0 || !hold_equal_results(members - verdict.nccl_is_corrupt);
+  decision.route_is_corrupt =
+      balance != 0 || !hold_equal_results(members - decision.nccl_is_corrupt);
   const auto is_finite = [](const HostBallot& ballot) { return ballot.nonfinite == 0; };
-  verdict.accepted = !verdict.route_is_corrupt && verdict.nccl_is_corrupt.empty() &&
-                     (!drops_nonfinite || allBallots(votes, members, is_finite));
-  return verdict;
+  decision.accepted = !decision.route_is_corrupt && decision.nccl_is_corrupt.empty() &&
+                      (!drops_nonfinite || allBallots(votes, members, is_finite));
+  return decision;
 }
 
 }  // namespace papilio::fault

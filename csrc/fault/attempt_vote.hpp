@@ -64,12 +64,12 @@ inline constexpr std::uint64_t kMostBatchElements = 32 << 20;
 // the first `most`. Omitting the last calls does not change the batches of the others.
 std::vector<std::size_t> divideIntoBatches(std::span<const std::uint64_t> numels, std::size_t most);
 
-struct AttemptVerdict {
+struct AttemptDecision {
   bool accepted = false;
   bool route_is_corrupt = false;
   ContributorSet nccl_is_corrupt{};  // on the hosts of these ranks
 };
 
-AttemptVerdict judgeAttempt(const Votes& votes, const AttemptPlan& plan, bool drops_nonfinite);
+AttemptDecision judgeAttempt(const Votes& votes, const AttemptPlan& plan, bool drops_nonfinite);
 
 }  // namespace papilio::fault

@@ -32,7 +32,7 @@ struct SendResult {
 };
 // Reduce the kept contributions in rank order, keep the encoded result, free the contributions,
 // then call Machine::onReduced() with the senders whose data really went in. For a
-// roster::relaySlot() the result is a partial sum (term.hpp); report no senders if it is not
+// protocol::relaySlot() the result is a partial sum (term.hpp); report no senders if it is not
 // finite.
 struct Reduce {
   Seq seq;
@@ -87,7 +87,7 @@ struct RunPhase {
   ContributorSet members;
 };
 // Who is on it now; and whether a member is missing that has not said goodbye.
-struct RosterChanged {
+struct LiveMembersChanged {
   ContributorSet in;
   bool misses = false;
 };
@@ -101,10 +101,11 @@ struct Warn {
 };
 }  // namespace effect
 
-using Effect = std::variant<effect::SendContribution, effect::SendResult, effect::Reduce,
-                            effect::ApplyOwn, effect::FillLocal, effect::SendControl,
-                            effect::Finish, effect::DropResult, effect::Forget, effect::SendBlocks,
-                            effect::RunPhase, effect::Notify, effect::Warn, effect::RosterChanged>;
+using Effect =
+    std::variant<effect::SendContribution, effect::SendResult, effect::Reduce, effect::ApplyOwn,
+                 effect::FillLocal, effect::SendControl, effect::Finish, effect::DropResult,
+                 effect::Forget, effect::SendBlocks, effect::RunPhase, effect::Notify, effect::Warn,
+                 effect::LiveMembersChanged>;
 using Effects = std::vector<Effect>;
 
 }  // namespace papilio::fault

@@ -5,7 +5,7 @@
 #include <set>
 
 #include "core/hash.hpp"
-#include "fault/roster/relays.hpp"
+#include "fault/protocol/relays.hpp"
 
 namespace papilio::fault {
 
@@ -90,7 +90,7 @@ bool allConfirm(const Votes& votes, const ContributorSet& ranks) {
 }
 
 HostShare sliceOfHostSum(const HostPlan& plan, Rank me, const Layout& layout, const Hosts& hosts) {
-  const roster::Relays relays(hosts.of, hosts.absent);
+  const protocol::Relays relays(hosts.of, hosts.absent);
   const auto holders = plan.ranks.ranks();
   HostShare out{{}, {}, plan.ranks};
   std::size_t turn = 0;

@@ -7,8 +7,8 @@ namespace papilio::fault {
 
 namespace {
 
-roster::Settings settingsOf(const MachineConfig& config, const LinkPlans& plans) {
-  roster::Settings out;
+protocol::Settings settingsOf(const MachineConfig& config, const LinkPlans& plans) {
+  protocol::Settings out;
   out.group = config.group;
   out.view = config.view;
   out.me = config.me;
@@ -62,7 +62,7 @@ void Machine::onPlan(Time now, Seq from, const LinkPlan& plan) {
 // Successors and the relays of a host move other amounts than the plan expects.
 double Machine::paceTo(Rank to, Seq seq) const {
   if (config_.options.hierarchical || members_.present() != members_.all()) return 0;
-  const roster::Round* round = core_.mine(seq);
+  const protocol::Round* round = core_.mine(seq);
   const LinkPlan* plan = round != nullptr ? round->layout().shares() : nullptr;
   return plan != nullptr ? plan->pace(config_.me, to) : 0;
 }
@@ -88,7 +88,7 @@ void Machine::enterAllreduce(Time now, Seq seq, const RoundShape& shape, Duratio
   onCall(now, seq, timeout);
   Local& local = locals_[seq];
   local = {shape, members_.layoutOf(shape, seq), std::move(host), now};
-  roster::Round::Shares shares;
+  protocol::Round::Shares shares;
   if (local.host.combined()) {
     for (std::uint32_t c = 0; c < local.layout.chunkCount(); ++c) {
       const ReportChunk* range = rangeOf(local, ChunkIndex{c});
@@ -112,21 +112,21 @@ void Machine::failWithoutHolders() {
 
 bool Machine::whole() const {
   return members_.present().count() == config_.size && config_.size >= config_.options.min_peers &&
-         !core_.out() && core_.roster().muted().empty();
+         !core_.out() && core_.liveMembers().muted().empty();
 }
 
-void Machine::onHuddled(Time now, Seq seq, const RoundShape& shape,
-                        const std::vector<Posted>& posted) {
+void Machine::onFastPathDone(Time now, Seq seq, const RoundShape& shape,
+                             const std::vector<Posted>& posted) {
   now_ = now;
   newest_ = std::max(newest_, seq);
   core_.pass(now, seq, shape);
   ++counters_.rounds_complete;
-  ++counters_.rounds_huddled;
+  ++counters_.rounds_on_fast_path;
   if (posted.size() != config_.size) return;
   std::array<Time, kMaxRanks> came;
   for (std::uint32_t r = 0; r < config_.size; ++r) {
     came[r] = posted[r].came;
-    hearWitness(Rank{r}, seq, posted[r].witness);
+    compareDigest(Rank{r}, seq, posted[r].result_digest);
   }
   if (!shape.strict) noteArrivals(members_.slots(), {came.data(), config_.size});
 }
@@ -229,7 +229,7 @@ void Machine::onPeerGone(Time now, Rank rank, Reason reason, const std::string& 
   }
   core_.onLost(now, rank);
   goOnWithout(rank, reason, evidence);
-  sayRoster();
+  reportLiveMembers();
 }
 
 // Nothing comes from it any more, as far as this rank is concerned.

@@ -22,11 +22,11 @@
 #include "fault/host_share.hpp"
 #include "fault/members.hpp"
 #include "fault/options.hpp"
-#include "fault/roster/machine.hpp"
+#include "fault/protocol/machine.hpp"
 #include "fault/strict_round.hpp"
 #include "fault/tally.hpp"
 #include "fault/term.hpp"
-#include "fault/validation/witness.hpp"
+#include "fault/validation/digest_check.hpp"
 
 namespace papilio::fault {
 
@@ -56,13 +56,13 @@ enum class Admission : std::uint8_t {
 
 // The index under which the payload of a contribution is kept.
 inline ChunkIndex slotOf(const DataHeader& header) {
-  return (header.flags & kToRelay) != 0 ? roster::relaySlot(header.chunk) : header.chunk;
+  return (header.flags & kToRelay) != 0 ? protocol::relaySlot(header.chunk) : header.chunk;
 }
 
 // Monotonic counters; why messages were dropped and how rounds ended.
 struct MachineCounters {
   std::uint64_t rounds_complete = 0, rounds_degraded = 0, rounds_local = 0, rounds_failed = 0;
-  std::uint64_t rounds_huddled = 0;  // of the complete ones
+  std::uint64_t rounds_on_fast_path = 0;  // of the complete ones
   std::uint64_t dropped_stale = 0, dropped_duplicate = 0;
   std::uint64_t dropped_malformed = 0, dropped_corrupt = 0, dropped_unexpected = 0;
   std::uint64_t left_behind = 0;   // ranks without which the others went on because they were slow
@@ -101,7 +101,8 @@ class Machine {
   void enterAllreduce(Time now, Seq seq, const RoundShape& shape, Duration timeout, HostShare host);
   void enterStrict(Time now, Seq seq, StrictSpec spec, Duration timeout);
   // All have come to that round and are through with it, without a message. `posted`: by rank.
-  void onHuddled(Time now, Seq seq, const RoundShape& shape, const std::vector<Posted>& posted);
+  void onFastPathDone(Time now, Seq seq, const RoundShape& shape,
+                      const std::vector<Posted>& posted);
   // Ends a round of this rank early; unknown or ended rounds are left alone.
   void cancel(Time now, Seq seq, ErrorKind kind, const std::string& text);
   void cancelAll(Time now, ErrorKind kind, const std::string& text);
@@ -129,8 +130,8 @@ class Machine {
   void onPaused(Time now, Duration gap);
   // A member's progress thread answered a ping.
   void onHeard(Time now, Rank from) { core_.onAnswered(now, from); }
-  // The ranks for which this one waits to agree on the next view (ballot.hpp).
-  void onBallot(Time now, const ContributorSet& awaited) { core_.onBallot(now, awaited); }
+  // The ranks for which this one waits to agree on the next view (view_change.hpp).
+  void onViewChange(Time now, const ContributorSet& awaited) { core_.onViewChange(now, awaited); }
 
   void tick(Time now);
   Time nextDeadline() const;
@@ -138,7 +139,7 @@ class Machine {
   // Effects that were performed: their memory serves the next ones.
   void reuse(Effects&& performed);
 
-  std::uint16_t witnessFor(Seq seq) const { return witness_.says(seq); }
+  std::uint16_t resultDigestFor(Seq seq) const { return digest_check_.says(seq); }
   bool whole() const;  // every slot has a member whose data counts, and they are enough
   const Members& members() const { return members_; }
   const MachineCounters& counters() const { return counters_; }
@@ -155,7 +156,7 @@ class Machine {
     return core_.mine(seq)->nextHop(chunk);
   }
   double paceTo(Rank to, Seq seq) const;  // see LinkPlan::pace()
-  const roster::Relays& relays() const { return core_.roster().relays(); }
+  const protocol::Relays& relays() const { return core_.liveMembers().relays(); }
   // Does the local tensor still hold this rank's input of the chunk? (Nothing was written to it.)
   bool holdsInput(Seq seq, ChunkIndex chunk) const;
   // Of an average: would onReduced() lead to effect::ApplyOwn now, before the call ends?
@@ -174,7 +175,7 @@ class Machine {
     Time entered{};
     bool compared = false;  // who came how late
     std::uint64_t digest =
-        0;  // of what came from the reducer that is watched (fault/validation/witness.hpp)
+        0;  // of what came from the reducer that is watched (fault/validation/digest_check.hpp)
     std::uint32_t watched = 0;
   };
   struct Given {
@@ -187,12 +188,12 @@ class Machine {
 
   bool wellFormed(const DataHeader& header) const;
   bool overreaches(Rank from, const DataHeader& header) const;
-  static roster::Word wordOf(Rank from, const DataHeader& header);
-  static roster::Answer answerOf(const DataHeader& header);
+  static protocol::Contribution contributionOf(Rank from, const DataHeader& header);
+  static protocol::Result resultOf(const DataHeader& header);
   const ReportChunk* rangeOf(const Local& local, ChunkIndex chunk) const;
   SchemaHash schemaOf(Seq seq) const;
   void countStrangers(Rank from);
-  void hearWitness(Rank from, Seq seq, std::uint16_t digest);
+  void compareDigest(Rank from, Seq seq, std::uint16_t digest);
   void compareArrivals(Seq seq, const std::pmr::map<Rank, Given>& given);
   void noteArrivals(const ContributorSet& ranks, std::span<const Time> came);
 
@@ -214,18 +215,18 @@ class Machine {
 
   // machine_effects.cpp
   void finish(effect::Finish end);
-  void sayRoster();
+  void reportLiveMembers();
   void notify(EventKind kind, Rank rank, Reason reason, Seq seq, std::string detail);
-  void translate(const roster::effect::SendWord& e);
-  void translate(const roster::effect::SendAnswer& e);
-  void translate(const roster::effect::Reduce& e);
-  void translate(const roster::effect::Apply& e);
-  void translate(const roster::effect::Release& e);
-  void translate(const roster::effect::Forget& e);
-  void translate(const roster::effect::SendControl& e);
-  void translate(const roster::effect::Finish& e);
-  void translate(const roster::effect::Waits& e);
-  void translate(const roster::effect::Lost& e);
+  void translate(const protocol::effect::SendContribution& e);
+  void translate(const protocol::effect::SendResult& e);
+  void translate(const protocol::effect::Reduce& e);
+  void translate(const protocol::effect::Apply& e);
+  void translate(const protocol::effect::Release& e);
+  void translate(const protocol::effect::Forget& e);
+  void translate(const protocol::effect::SendControl& e);
+  void translate(const protocol::effect::Finish& e);
+  void translate(const protocol::effect::Waits& e);
+  void translate(const protocol::effect::Lost& e);
   void onLeftBehind(Reason reason);
   void remember(Seq seq, const Local& local);
 
@@ -244,14 +245,14 @@ class Machine {
   std::vector<ReportChunk> spare_chunks_;  // the same, for a report
   std::pmr::map<Seq, StrictRound> strict_{&memory_};
   std::pmr::map<Seq, Time> ceilings_{&memory_};  // of all calls that this rank is in
-  roster::Machine core_;
+  protocol::Machine core_;
   bool attached_ = false;
   std::pmr::map<Seq, Local> locals_{&memory_};
   std::pmr::map<Place, std::pmr::map<Rank, Given>> given_{&memory_};
   std::map<Rank, std::string> evidence_;
   ContributorSet stood_in_for_;  // of whom that was said
   std::uint32_t lag_samples_ = 0;
-  Witness witness_;
+  DigestCheck digest_check_;
   ContributorSet equivocated_;  // reducers of whom that was said
   Seq newest_;                  // that the local rank has entered
   Time now_{};

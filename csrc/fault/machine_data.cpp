@@ -8,14 +8,14 @@
 
 namespace papilio::fault {
 
-roster::Word Machine::wordOf(Rank from, const DataHeader& header) {
-  roster::Word out{header.seq, header.chunk, header.shape, false, {}, {}, header.open};
+protocol::Contribution Machine::contributionOf(Rank from, const DataHeader& header) {
+  protocol::Contribution out{header.seq, header.chunk, header.shape, false, {}, {}, header.open};
   if (header.type == MessageType::result) {
-    out.result = answerOf(header).made;
+    out.result = resultOf(header).made;
   } else {
     out.data = (header.flags & kListens) == 0;
-    if ((header.flags & kToRelay) != 0) out.leg = roster::Leg::to_relay;
-    if ((header.flags & kFromRelay) != 0) out.leg = roster::Leg::from_relay;
+    if ((header.flags & kToRelay) != 0) out.leg = protocol::Leg::to_relay;
+    if ((header.flags & kFromRelay) != 0) out.leg = protocol::Leg::from_relay;
     out.bans_reducer = (header.flags & kBansReducer) != 0;
     out.share = (header.flags & kOfHost) != 0 ? header.contributors
                 : out.data                    ? only(from)
@@ -24,7 +24,7 @@ roster::Word Machine::wordOf(Rank from, const DataHeader& header) {
   return out;
 }
 
-roster::Answer Machine::answerOf(const DataHeader& header) {
+protocol::Result Machine::resultOf(const DataHeader& header) {
   return {header.seq,
           header.chunk,
           {Rank{header.attempt}, header.contributors, header.weight_sum, header.nonfinite},
@@ -43,12 +43,13 @@ bool Machine::wellFormed(const DataHeader& header) const {
        !std::isfinite(header.weight_sum) || header.weight_sum < 0)) {
     return false;
   }
-  const roster::Round* known = core_.find(header.seq, shape);
+  const protocol::Round* known = core_.find(header.seq, shape);
   const SchemaHash schema =
       known != nullptr ? known->schema() : papilio::schemaOf(shape, config_.group, config_.view);
   if (header.schema != schema) return false;
   const Layout layout = known != nullptr ? known->layout() : members_.layoutOf(shape, header.seq);
-  if (header.chunk.value >= layout.chunkLimit() || roster::isRelaySlot(header.chunk)) return false;
+  if (header.chunk.value >= layout.chunkLimit() || protocol::isRelaySlot(header.chunk))
+    return false;
   // Of a result that all have, its name is enough.
   const bool result = header.type == MessageType::result;
   const bool listens = !result && (header.flags & kListens) != 0;
@@ -58,7 +59,7 @@ bool Machine::wellFormed(const DataHeader& header) const {
 
 // A miner, and any sender in a clipped round, speaks only for itself.
 bool Machine::overreaches(Rank from, const DataHeader& header) const {
-  const bool miner = core_.roster().isMiner(from);
+  const bool miner = core_.liveMembers().isMiner(from);
   if (header.type != MessageType::contribution || !(miner || header.shape.clipped)) return false;
   return (header.flags & (kOfHost | kToRelay | kFromRelay)) != 0 || (miner && header.weight != 1);
 }
@@ -73,12 +74,12 @@ Admission Machine::judge(Time now, Rank from, const DataHeader& header) {
   if (!((header.contributors | header.nonfinite) - members_.slots()).empty()) return malformed();
   const bool result = header.type == MessageType::result;
   if (result && (header.flags & kPassedOn) == 0) {
-    const roster::Answer answer = answerOf(header);
-    if (!core_.wants(from, answer)) {
-      core_.take(now, from, answer);  // a sign of life
+    const protocol::Result from_reducer = resultOf(header);
+    if (!core_.wants(from, from_reducer)) {
+      core_.take(now, from, from_reducer);  // a sign of life
       return Admission::drop;
     }
-    const roster::Round& round = *core_.mine(header.seq);
+    const protocol::Round& round = *core_.mine(header.seq);
     const bool fits = round.schema() == header.schema &&
                       round.layout().payload(header.chunk) == header.payload_bytes;
     return fits ? Admission::apply : malformed();
@@ -86,22 +87,22 @@ Admission Machine::judge(Time now, Rank from, const DataHeader& header) {
   if (!result && header.type != MessageType::contribution) return Admission::drop;
   if (!wellFormed(header) || overreaches(from, header)) return malformed();
   countStrangers(from);
-  const roster::Word word = wordOf(from, header);
-  if (core_.wants(from, word)) {
+  const protocol::Contribution contribution = contributionOf(from, header);
+  if (core_.wants(from, contribution)) {
     if (header.payload_bytes != 0) return result ? Admission::take : Admission::keep;
     ++counters_.dropped_unexpected;
     return Admission::drop;
   }
-  core_.hear(now, from, word);
+  core_.hear(now, from, contribution);
   return Admission::drop;
 }
 
 void Machine::countStrangers(Rank from) {
-  const roster::Roster& roster = core_.roster();
-  if (!roster.in().contains(from)) {
+  const protocol::LiveMembers& live_members = core_.liveMembers();
+  if (!live_members.in().contains(from)) {
     ++counters_.from_outside;
-    if (roster.why(from) == Reason::schema) ++counters_.of_wrong_model;
-  } else if (roster.muted().contains(from)) {
+    if (live_members.why(from) == Reason::schema) ++counters_.of_wrong_model;
+  } else if (live_members.muted().contains(from)) {
     ++counters_.of_banned;
   }
 }
@@ -110,34 +111,34 @@ void Machine::onAccepted(Time now, Rank from, const DataHeader& header, bool int
   now_ = now;
   if (header.type == MessageType::block) return onBlock(from, header, intact);
   const bool result = header.type == MessageType::result;
-  const bool answer = result && (header.flags & kPassedOn) == 0;
+  const bool from_reducer = result && (header.flags & kPassedOn) == 0;
   if (!intact) {
     ++counters_.dropped_corrupt;
-    const RoundShape* shape = answer ? shapeOf(header.seq, header.schema) : &header.shape;
+    const RoundShape* shape = from_reducer ? shapeOf(header.seq, header.schema) : &header.shape;
     if (shape != nullptr) core_.onDamaged(from, header.seq, header.chunk, *shape);
     return;
   }
-  if (answer) {
+  if (from_reducer) {
     Local& local = locals_.at(header.seq);
-    const Rank reducer = Witness::watched(local.layout, header.seq);
+    const Rank reducer = DigestCheck::watched(local.layout, header.seq);
     if (Rank{header.attempt} == reducer && header.payload_checksum != 0) {
       local.digest ^= hashCombine(header.chunk.value, header.payload_checksum);
       ++local.watched;
     }
-    return core_.take(now, from, answerOf(header));
+    return core_.take(now, from, resultOf(header));
   }
-  const roster::Word word = wordOf(from, header);
-  if (!core_.roster().isMiner(from)) hearWitness(from, header.seq, header.witness);
+  const protocol::Contribution contribution = contributionOf(from, header);
+  if (!core_.liveMembers().isMiner(from)) compareDigest(from, header.seq, header.result_digest);
   if (!result) {
-    given_[{header.seq, header.schema, slotOf(header)}][from] = {word.share, termOf(header).weight,
-                                                                 now, header.nonfinite};
+    given_[{header.seq, header.schema, slotOf(header)}][from] = {
+        contribution.share, termOf(header).weight, now, header.nonfinite};
   }
-  core_.hear(now, from, word);
+  core_.hear(now, from, contribution);
 }
 
 // Said once per reducer: what is wrong with its memory or its program stays wrong.
-void Machine::hearWitness(Rank from, Seq seq, std::uint16_t digest) {
-  const auto found = witness_.compare(seq, digest);
+void Machine::compareDigest(Rank from, Seq seq, std::uint16_t digest) {
+  const auto found = digest_check_.compare(seq, digest);
   if (!found) return;
   ++counters_.equivocations;
   if (equivocated_.contains(found->reducer)) return;
@@ -150,9 +151,9 @@ void Machine::hearWitness(Rank from, Seq seq, std::uint16_t digest) {
 void Machine::onReduced(Time now, Seq seq, SchemaHash schema, ChunkIndex chunk,
                         const ContributorSet& actual) {
   now_ = now;
-  roster::Made made{members_.me(), {}, 0, {}};
+  protocol::Made made{members_.me(), {}, 0, {}};
   const auto& given = given_[{seq, schema, chunk}];
-  const bool partial = roster::isRelaySlot(chunk);
+  const bool partial = protocol::isRelaySlot(chunk);
   if (!partial) compareArrivals(seq, given);
   for (const auto& [rank, one] : given) {
     made.dropped = made.dropped | one.nonfinite;
@@ -216,16 +217,16 @@ DataHeader Machine::resultHeader(Seq seq, SchemaHash schema, ChunkIndex chunk) c
   out.seq = seq;
   out.schema = schema;
   out.chunk = chunk;
-  const roster::Round* round = core_.mine(seq);
+  const protocol::Round* round = core_.mine(seq);
   if (round == nullptr) return out;
-  const roster::Answer answer = core_.answer(seq, chunk);
+  const protocol::Result result = core_.result(seq, chunk);
   out.shape = round->shape();
-  out.attempt = static_cast<std::uint16_t>(answer.made.by.value);
-  out.contributors = answer.made.from;
-  out.weight_sum = answer.made.weight;
-  out.nonfinite = answer.made.dropped;
+  out.attempt = static_cast<std::uint16_t>(result.made.by.value);
+  out.contributors = result.made.from;
+  out.weight_sum = result.made.weight;
+  out.nonfinite = result.made.dropped;
   if (!out.nonfinite.empty()) out.flags |= kNonFiniteDropped;
-  out.open = answer.open;
+  out.open = result.open;
   return out;
 }
 
@@ -234,25 +235,25 @@ DataHeader Machine::contributionHeader(Seq seq, ChunkIndex chunk) const {
   out.seq = seq;
   out.schema = schemaOf(seq);
   out.chunk = chunk;
-  const roster::Round* round = core_.mine(seq);
+  const protocol::Round* round = core_.mine(seq);
   const auto local = locals_.find(seq);
   if (round == nullptr || local == locals_.end()) return out;
-  const roster::Word word = core_.word(seq, chunk);
+  const protocol::Contribution contribution = core_.contribution(seq, chunk);
   out.shape = round->shape();
   out.weight = config_.options.weight;
-  out.open = word.open;
-  out.witness = witness_.says(seq);
-  if (!word.data) out.flags |= kListens;
-  if (word.bans_reducer) out.flags |= kBansReducer;
-  if (word.leg == roster::Leg::to_relay) out.flags |= kToRelay;
-  if (const roster::Made* sum = round->partialSum(chunk)) {
+  out.open = contribution.open;
+  out.result_digest = digest_check_.says(seq);
+  if (!contribution.data) out.flags |= kListens;
+  if (contribution.bans_reducer) out.flags |= kBansReducer;
+  if (contribution.leg == protocol::Leg::to_relay) out.flags |= kToRelay;
+  if (const protocol::Made* sum = round->partialSum(chunk)) {
     out.flags |= kOfHost | kFromRelay;
     out.contributors = sum->from;
     out.nonfinite = sum->dropped;
     out.weight_sum = sum->weight;
-  } else if (local->second.host.combined() && !word.share.empty()) {
+  } else if (local->second.host.combined() && !contribution.share.empty()) {
     out.flags |= kOfHost;
-    out.contributors = word.share;
+    out.contributors = contribution.share;
     out.nonfinite = local->second.host.nonfinite;
     out.weight = static_cast<float>(rangeOf(local->second, chunk)->weight);
   }
@@ -260,22 +261,22 @@ DataHeader Machine::contributionHeader(Seq seq, ChunkIndex chunk) const {
 }
 
 bool Machine::wantsSend(Rank to, Seq seq, ChunkIndex chunk) const {
-  const roster::Round* round = core_.mine(seq);
+  const protocol::Round* round = core_.mine(seq);
   return round != nullptr && round->waitsAt(to, chunk);
 }
 
 bool Machine::holdsInput(Seq seq, ChunkIndex chunk) const {
-  const roster::Round* round = core_.mine(seq);
+  const protocol::Round* round = core_.mine(seq);
   return round != nullptr && !round->answered(chunk);
 }
 
 SchemaHash Machine::schemaOf(Seq seq) const {
-  const roster::Round* round = core_.mine(seq);
+  const protocol::Round* round = core_.mine(seq);
   return round == nullptr ? SchemaHash{1} : round->schema();
 }
 
 const RoundShape* Machine::shapeOf(Seq seq, SchemaHash schema) const {
-  const roster::Round* round = core_.mine(seq);
+  const protocol::Round* round = core_.mine(seq);
   return round == nullptr || round->schema() != schema ? nullptr : &round->shape();
 }
 

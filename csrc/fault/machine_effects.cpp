@@ -21,7 +21,7 @@ std::string patienceText(const GroupOptions& options) {
 
 // Everything that was taken before has been performed.
 Effects Machine::takeEffects() {
-  roster::Effects taken = core_.takeEffects();
+  protocol::Effects taken = core_.takeEffects();
   for (const auto& effect : taken) std::visit([&](const auto& e) { translate(e); }, effect);
   core_.reuse(std::move(taken));
   sweepStrict();
@@ -43,55 +43,55 @@ void Machine::notify(EventKind kind, Rank rank, Reason reason, Seq seq, std::str
 }
 
 // A rank to which no way leads is on the roster until the chair has decided.
-void Machine::translate(const roster::effect::SendWord& e) {
+void Machine::translate(const protocol::effect::SendContribution& e) {
   if (members_.gone(e.to)) return;
   if (e.result) {
     ++counters_.passed_on;
-    effects_.emplace_back(effect::SendResult{e.to, e.seq, schemaOf(e.seq), e.part, kPassedOn});
+    effects_.emplace_back(effect::SendResult{e.to, e.seq, schemaOf(e.seq), e.chunk, kPassedOn});
   } else {
-    effects_.emplace_back(effect::SendContribution{e.to, e.seq, e.part});
+    effects_.emplace_back(effect::SendContribution{e.to, e.seq, e.chunk});
   }
 }
 
-void Machine::translate(const roster::effect::SendAnswer& e) {
+void Machine::translate(const protocol::effect::SendResult& e) {
   if (members_.gone(e.to)) return;
-  effects_.emplace_back(effect::SendResult{e.to, e.seq, schemaOf(e.seq), e.part, 0});
+  effects_.emplace_back(effect::SendResult{e.to, e.seq, schemaOf(e.seq), e.chunk, 0});
 }
 
-void Machine::translate(const roster::effect::Reduce& e) {
-  effect::Reduce out{e.seq, schemaOf(e.seq), e.part, e.from};
+void Machine::translate(const protocol::effect::Reduce& e) {
+  effect::Reduce out{e.seq, schemaOf(e.seq), e.chunk, e.from};
   if (e.from.contains(members_.me())) {  // now: the call may be over before it is reduced
-    const DataHeader mine = contributionHeader(e.seq, roster::chunkOf(e.part));
+    const DataHeader mine = contributionHeader(e.seq, protocol::chunkOf(e.chunk));
     const auto local = locals_.find(e.seq);
     const Time entered = local == locals_.end() ? now_ : local->second.entered;
     out.own = termOf(mine);
-    given_[{e.seq, mine.schema, e.part}][members_.me()] = {wordOf(members_.me(), mine).share,
-                                                           out.own.weight, entered, mine.nonfinite};
+    given_[{e.seq, mine.schema, e.chunk}][members_.me()] = {
+        contributionOf(members_.me(), mine).share, out.own.weight, entered, mine.nonfinite};
   }
   effects_.emplace_back(out);
 }
 
-void Machine::translate(const roster::effect::Apply& e) {
-  effects_.emplace_back(effect::ApplyOwn{e.seq, schemaOf(e.seq), e.part});
+void Machine::translate(const protocol::effect::Apply& e) {
+  effects_.emplace_back(effect::ApplyOwn{e.seq, schemaOf(e.seq), e.chunk});
 }
 
-void Machine::translate(const roster::effect::Release& e) {
-  effects_.emplace_back(effect::DropResult{e.seq, schemaOf(e.seq), e.part});
+void Machine::translate(const protocol::effect::Release& e) {
+  effects_.emplace_back(effect::DropResult{e.seq, schemaOf(e.seq), e.chunk});
 }
 
-void Machine::translate(const roster::effect::Forget& e) {
+void Machine::translate(const protocol::effect::Forget& e) {
   given_.erase(given_.lower_bound({e.seq, e.schema, ChunkIndex{}}),
                given_.upper_bound({e.seq, e.schema, ChunkIndex{~0U}}));
   effects_.emplace_back(effect::Forget{e.seq, e.schema});
 }
 
-void Machine::translate(const roster::effect::SendControl& e) {
+void Machine::translate(const protocol::effect::SendControl& e) {
   effects_.emplace_back(effect::SendControl{e.to, e.body});
 }
 
-void Machine::translate(const roster::effect::Waits& e) {
+void Machine::translate(const protocol::effect::Waits& e) {
   ++counters_.stalls;
-  const roster::Round* round = core_.mine(e.seq);
+  const protocol::Round* round = core_.mine(e.seq);
   const std::string who = (e.ranks.count() == 1 ? "rank " : "ranks ") + listed(e.ranks);
   const std::string why = e.silent ? "no response: the process or host may be stopped"
                                    : "the process responds: it may be busy or on a slow link";
@@ -105,7 +105,7 @@ void Machine::translate(const roster::effect::Waits& e) {
       [&](Rank rank) { notify(EventKind::peer_slow, rank, Reason::slow, e.seq, why); });
 }
 
-void Machine::translate(const roster::effect::Lost& e) {
+void Machine::translate(const protocol::effect::Lost& e) {
   if (e.ranks.contains(members_.me())) return onLeftBehind(e.why);
   e.ranks.forEach([&](Rank rank) {
     const std::string why =
@@ -132,15 +132,15 @@ void Machine::translate(const roster::effect::Lost& e) {
     goOnWithout(rank, e.why, why);
     members_.onGone(rank, e.why);  // it may have been out of reach before
   });
-  sayRoster();
+  reportLiveMembers();
 }
 
-void Machine::sayRoster() {
+void Machine::reportLiveMembers() {
   bool misses = false;
   (members_.all() - members_.present()).forEach([&](Rank rank) {
     misses = misses || members_.goneReason(rank) != Reason::left;
   });
-  effects_.emplace_back(effect::RosterChanged{core_.roster().in(), misses});
+  effects_.emplace_back(effect::LiveMembersChanged{core_.liveMembers().in(), misses});
 }
 
 // The calls that fail say it; those that are not the roster's must not wait for anybody.
@@ -151,21 +151,21 @@ void Machine::onLeftBehind(Reason reason) {
                "); its results now differ from those of the other ranks");
   }
   for (auto& [seq, round] : strict_) round.fail(core_.whyOut(&round.shape()));
-  sayRoster();
+  reportLiveMembers();
   for (const auto& [rank, why] : evidence_) {  // the others would have said whether they are out
     goOnWithout(rank, Reason::dead, why);
   }
 }
 
 void Machine::remember(Seq seq, const Local& local) {
-  const Rank reducer = Witness::watched(local.layout, seq);
+  const Rank reducer = DigestCheck::watched(local.layout, seq);
   const auto shard = local.layout.shardChunks(reducer);
   const bool all = shard.count != 0 && local.watched == shard.count;
   const auto digest = static_cast<std::uint16_t>(mix64(local.digest) | 1);
-  witness_.record(seq, reducer, all ? digest : std::uint16_t{0});
+  digest_check_.record(seq, reducer, all ? digest : std::uint16_t{0});
 }
 
-void Machine::translate(const roster::effect::Finish& e) {
+void Machine::translate(const protocol::effect::Finish& e) {
   const auto it = locals_.find(e.seq);
   if (it == locals_.end()) return;
   Report report = reportOf(e.seq, it->second, static_cast<bool>(e.error));

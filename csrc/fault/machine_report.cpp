@@ -12,7 +12,7 @@ void Machine::sayWhoStandsIn(const Report& report) {
   if (report.shape.fingerprint != 0 && report.shape.fingerprint % 2 == 0) return;
   for (const auto& [rank, reason] : report.blamed) {
     const ContributorSet able =
-        sums(report.shape.kind) ? core_.roster().in() : core_.roster().validators();
+        sums(report.shape.kind) ? core_.liveMembers().in() : core_.liveMembers().validators();
     Rank next = rank;
     do next = Rank{(next.value + 1) % members_.size()};
     while (!able.contains(next) && next != rank);
@@ -51,7 +51,7 @@ Report Machine::reportOf(Seq seq, const Local& local, bool failed) {
   out.seq = seq;
   out.nbytes = local.shape.numel * elementSize(local.shape.dtype);
   out.self_suspect = paused_at_ > local.entered;
-  const roster::Round* round = core_.mine(seq);
+  const protocol::Round* round = core_.mine(seq);
   const auto all = members_.all();
   bool touched = local.host.combined();
   for (std::uint32_t c = 0; round != nullptr && c < local.layout.chunkCount(); ++c) {
@@ -84,7 +84,7 @@ Report Machine::reportOf(Seq seq, const Local& local, bool failed) {
       }
       continue;
     }
-    const roster::Made& made = *round->applied(chunk);
+    const protocol::Made& made = *round->applied(chunk);
     const Rank owner = local.layout.owner(chunk);
     const auto within = local.layout.range(chunk);
     dropped = dropped | made.dropped;

@@ -18,7 +18,7 @@ StrictRound* Machine::runningStrict(Seq seq) {
 
 // nullptr: it is over here; or this rank has called something else, and the chair will find out.
 StrictRound* Machine::openStrict(Seq seq) {
-  if (seq > newest_ && seq.value <= newest_.value + roster::Machine::kFar) {
+  if (seq > newest_ && seq.value <= newest_.value + protocol::Machine::kFar) {
     return &strict_.try_emplace(seq, members_, seq, effects_).first->second;
   }
   return runningStrict(seq);

@@ -41,7 +41,7 @@ struct GroupOptions {
   Duration timeout = std::chrono::minutes(30);
   // The members share a host and its memory (core/layout.hpp).
   bool near = false;
-  // Large averages cross the network as one partial sum per host (roster/relays.hpp).
+  // Large averages cross the network as one partial sum per host (protocol/relays.hpp).
   bool hierarchical = false;
   // Some links cross the internet, so the group follows a plan (core/link_plan.hpp).
   bool internet = false;

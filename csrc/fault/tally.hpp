@@ -1,4 +1,4 @@
-// How a huddle stands (engine/fast_path/huddle.hpp): one word that all ranks of a host change by
+// How a huddle stands (engine/fast_path/fast_path.hpp): one word that all ranks of a host change by
 // compare-and-swap, so that all learn the same end, whoever stops wherever. It ends `done` when all
 // its parts have been made, or `off` when a rank has given it up before that. Pure.
 #pragma once
@@ -13,13 +13,13 @@ namespace papilio::fault {
 
 // What the machine hears of each rank of a huddle that is done.
 struct Posted {
-  Time came;                  // by the clock of the host
-  std::uint16_t witness = 0;  // what a contribution would have said (witness.hpp)
+  Time came;                        // by the clock of the host
+  std::uint16_t result_digest = 0;  // what a contribution would have said (digest_check.hpp)
 };
 
 class Tally {
  public:
-  static constexpr std::uint32_t kMostParts = 8;
+  static constexpr std::uint32_t kMostChunks = 8;
   enum class End : std::uint8_t { open, done, off };
 
   explicit Tally(std::uint64_t word) : word_(word) {}
@@ -32,14 +32,14 @@ class Tally {
     return (word_ & kDone) != 0 ? End::done : End::open;
   }
   // What follows; nothing where the round has ended, or that part has a maker.
-  std::optional<Tally> withClaim(Seq round, std::uint32_t part) const {
-    if (endOf(round) != End::open || (of(round) & kClaimed << part) != 0) return std::nullopt;
-    return Tally(of(round) | kClaimed << part);
+  std::optional<Tally> withClaim(Seq round, std::uint32_t chunk) const {
+    if (endOf(round) != End::open || (of(round) & kClaimed << chunk) != 0) return std::nullopt;
+    return Tally(of(round) | kClaimed << chunk);
   }
-  std::optional<Tally> withMade(Seq round, std::uint32_t parts) const {
+  std::optional<Tally> withMade(Seq round, std::uint32_t chunks) const {
     if (endOf(round) != End::open) return std::nullopt;
     const std::uint64_t next = of(round) + kMade;
-    return Tally(next % kClaimed / kMade == parts ? next | kDone : next);
+    return Tally(next % kClaimed / kMade == chunks ? next | kDone : next);
   }
   std::optional<Tally> calledOff(Seq round) const {
     if (endOf(round) != End::open) return std::nullopt;
@@ -49,8 +49,8 @@ class Tally {
  private:
   // From the lowest bit: two flags, how many parts are made, which have a maker, the round.
   static constexpr std::uint64_t kOff = 1, kDone = 2, kMade = 4, kClaimed = 64;
-  static constexpr std::uint64_t kRound = kClaimed << kMostParts;
-  static_assert(kMostParts < kClaimed / kMade);
+  static constexpr std::uint64_t kRound = kClaimed << kMostChunks;
+  static_assert(kMostChunks < kClaimed / kMade);
 
   Seq seq() const { return Seq{word_ / kRound}; }
   std::uint64_t of(Seq round) const { return seq() == round ? word_ : round.value * kRound; }

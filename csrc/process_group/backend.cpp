@@ -58,7 +58,7 @@ BackendPapilio::BackendPapilio(std::shared_ptr<Process> process, int rank, int s
     : Backend(rank, size),
       members_(std::move(process), std::move(spec), ring(), timeout, [this](Ring now) {
         setRankAndSize(static_cast<int>(now.rank), static_cast<int>(now.size));
-        policy_.partsSeen().forget();
+        policy_.shardingSeen().forget();
       }) {
   TORCH_CHECK_VALUE(settings().encryption != "on" || members_.process()->encryption() == "on",
                     "papilio: encryption='on' must be set for the first group of rank ", rank,
@@ -153,11 +153,11 @@ void BackendPapilio::shutdownAll() {
   slices::finishBackground(10s);
 }
 
-std::vector<GroupMembership::Glance> BackendPapilio::openGroups() {
-  std::vector<GroupMembership::Glance> out;
+std::vector<GroupMembership::Snapshot> BackendPapilio::openGroups() {
+  std::vector<GroupMembership::Snapshot> out;
   std::lock_guard lock(living_mutex);
   for (BackendPapilio* backend : living) {
-    if (auto glance = backend->members_.glance()) out.push_back(std::move(*glance));
+    if (auto snapshot = backend->members_.snapshot()) out.push_back(std::move(*snapshot));
   }
   return out;
 }
@@ -171,8 +171,8 @@ std::size_t BackendPapilio::openGroupCount() {
 
 engine::StatsMap BackendPapilio::engineStats() {
   members_.requireOwnProcess("querying the group");
-  const auto glance = members_.glance();
-  return glance ? glance->engine : engine::StatsMap{};
+  const auto snapshot = members_.snapshot();
+  return snapshot ? snapshot->engine : engine::StatsMap{};
 }
 
 Boundary BackendPapilio::boundary() {
@@ -197,7 +197,7 @@ GroupSpec BackendPapilio::specFor(const std::string& name, const Options* opts) 
 }
 
 c10::intrusive_ptr<BackendPapilio> BackendPapilio::subgroup(const std::string& name,
-                                                            const Meeting& met, int rank) {
+                                                            const Rendezvous& met, int rank) {
   GroupSpec spec = specFor(name, nullptr);
   spec.settings.group.min_peers = 1;  // the parent group enforces it
   auto backend = c10::make_intrusive<BackendPapilio>(
@@ -214,7 +214,7 @@ c10::intrusive_ptr<BackendPapilio> BackendPapilio::derive(const std::string& nam
   TORCH_CHECK_VALUE(spec.settings.transport == settings().transport, "papilio: transport='",
                     spec.settings.transport, "': this process runs with '", settings().transport,
                     "', which all its groups share");
-  const Meeting met = members_.derive(name + "|" + joinedRanks(ranks), ranks);
+  const Rendezvous met = members_.derive(name + "|" + joinedRanks(ranks), ranks);
   const auto rank = static_cast<int>(std::ranges::find(ranks, rank_) - ranks.begin());
   auto backend =
       c10::make_intrusive<BackendPapilio>(members_.process(), rank, static_cast<int>(ranks.size()),

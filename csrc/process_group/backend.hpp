@@ -139,13 +139,13 @@ class BackendPapilio final : public compat::Backend {
   void withdraw();      // GroupMembership::withdraw()
   void watchDevice(c10::Device device) { submitter_.watch(device); }
   // A new group of some members, which starts like a view. `rank` is this rank's place in it.
-  c10::intrusive_ptr<BackendPapilio> subgroup(const std::string& name, const Meeting& met,
+  c10::intrusive_ptr<BackendPapilio> subgroup(const std::string& name, const Rendezvous& met,
                                               int rank);
   // Point to point, for what a new member is told; `channel` 0, 1, … keeps streams apart.
   WorkPtr sendState(const at::Tensor& tensor, int to, int channel);
   WorkPtr recvState(const at::Tensor& tensor, int from, int channel);
 
-  static std::vector<GroupMembership::Glance> openGroups();
+  static std::vector<GroupMembership::Snapshot> openGroups();
   // How many there are; asks no engine.
   static std::size_t openGroupCount();
 

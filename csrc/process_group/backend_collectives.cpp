@@ -144,7 +144,7 @@ WorkPtr BackendPapilio::reduce(Tensors& tensors, const c10d::ReduceOptions& opts
 WorkPtr BackendPapilio::reduceScatter(Issue issue, const at::Tensor& output, std::uint64_t numel,
                                       const std::vector<Buffer>& inputs, const c10d::ReduceOp& op) {
   RoundShape shape = shapeFor(OpKind::reduce_scatter, output);
-  policy_.partsSeen().note(shape, static_cast<std::uint32_t>(size_));
+  policy_.shardingSeen().note(shape, static_cast<std::uint32_t>(size_));
   shape.numel = numel;
   const auto operation = operationOf(op, shape.dtype);
   shape.op = operation.op;

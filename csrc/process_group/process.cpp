@@ -12,7 +12,7 @@
 #include "core/wire.hpp"
 #include "engine/origin.hpp"
 #include "process_group/device/gpu_hooks.hpp"
-#include "process_group/lanes.hpp"
+#include "process_group/transports.hpp"
 #include "ucx_transport/ucx_transport.hpp"
 
 namespace papilio::pg {
@@ -76,12 +76,12 @@ Process::Process(const ProcessSettings& settings)
   };
   auto ports = portsFor(settings.listen, settings.announce, warn);
   const bool exposed = isExposed(settings, reach, ports);
-  config.lanes =
-      lanes({settings.transport, std::move(reach), std::move(ports), secret_.value(),
-             encryption_ == "on", exposed, settings.identity,
-             "papilio " PAPILIO_VERSION " (protocol " + std::to_string(kWireVersion) + ")",
-             link_access_, gpuHooks().sees_gpu},
-            log_line, warn);
+  config.transports =
+      transports({settings.transport, std::move(reach), std::move(ports), secret_.value(),
+                  encryption_ == "on", exposed, settings.identity,
+                  "papilio " PAPILIO_VERSION " (protocol " + std::to_string(kWireVersion) + ")",
+                  link_access_, gpuHooks().sees_gpu},
+                 log_line, warn);
   engine_ = engine::Engine::start(std::move(config));
 }
 

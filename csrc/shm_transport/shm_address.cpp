@@ -9,10 +9,10 @@ constexpr std::size_t kLongestHost = 256;
 }
 
 std::vector<std::byte> join(const std::optional<Address>& own,
-                            std::span<const std::byte> other_lane) {
+                            std::span<const std::byte> other_transport) {
   ByteWriter writer;
-  writer.write(static_cast<std::uint32_t>(other_lane.size()));
-  for (const auto byte : other_lane) writer.write(byte);
+  writer.write(static_cast<std::uint32_t>(other_transport.size()));
+  for (const auto byte : other_transport) writer.write(byte);
   if (!own) return writer.take();
   writer.writeText(own->host_id, kLongestHost);
   writer.write(own->pid);
@@ -28,7 +28,7 @@ Parts split(std::span<const std::byte> joined) {
   ByteReader length(joined);
   const auto size = length.read<std::uint32_t>();
   if (length.failed() || size > joined.size() - sizeof(size)) return out;
-  out.other_lane = joined.subspan(sizeof(size), size);
+  out.other_transport = joined.subspan(sizeof(size), size);
   ByteReader reader(joined.subspan(sizeof(size) + size));
   Address own;
   own.host_id = reader.readText(kLongestHost);

@@ -24,11 +24,11 @@ struct Address {
 
 // Without `own` the process has no segment.
 std::vector<std::byte> join(const std::optional<Address>& own,
-                            std::span<const std::byte> other_lane);
+                            std::span<const std::byte> other_transport);
 
 struct Parts {
   std::optional<Address> own;
-  std::span<const std::byte> other_lane;
+  std::span<const std::byte> other_transport;
 };
 // Whatever is damaged is left out.
 Parts split(std::span<const std::byte> joined);

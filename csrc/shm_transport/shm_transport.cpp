@@ -12,7 +12,7 @@
 
 #include "shm_transport/common_memory.hpp"
 #include "shm_transport/link.hpp"
-#include "shm_transport/no_lane.hpp"
+#include "shm_transport/no_transport.hpp"
 #include "shm_transport/wakers.hpp"
 
 namespace papilio::shm {
@@ -29,7 +29,7 @@ constexpr std::uint64_t kMappedBytes = 80ULL << 20;
 // It also observes the other lane, whose end is not that of peers that share memory.
 class ShmTransport final : public engine::Transport, public engine::TransportObserver {
  public:
-  ShmTransport(Config config, engine::TransportObserver& observer, const LaneOpener& other)
+  ShmTransport(Config config, engine::TransportObserver& observer, const TransportOpener& other)
       : config_(std::move(config)), observer_(observer) {
     openOther(other);
     wakers_.emplace(other_->eventFd());
@@ -50,7 +50,7 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
     if (parts.own && parts.own->host_id != config_.host_id) why = "it is on another host";
     const bool near = segment_ && parts.own && parts.own->host_id == config_.host_id;
     if (!near || !map(peer, process, *parts.own, why)) unmapped_[peer] = why;
-    stirOther().connect(peer, process, parts.other_lane);
+    stirOther().connect(peer, process, parts.other_transport);
     has_new_peer_ = true;
   }
 
@@ -168,9 +168,9 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
     return std::ranges::any_of(order_, [&](const Link* link) { return link->processor() == here; });
   }
 
-  std::string laneName(PeerId peer) const override {
+  std::string transportName(PeerId peer) const override {
     if (readsInPlace(peer)) return "shm";
-    return other_->laneName(peer);
+    return other_->transportName(peer);
   }
 
   // An end rings no doorbell.
@@ -220,8 +220,8 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
                  std::span<const std::byte> payload) override {
     observer_.onMessage(from, header, payload);
   }
-  void onLaneFrame(PeerId from, std::span<const std::byte> frame) override {
-    observer_.onLaneFrame(from, frame);
+  void onTransportFrame(PeerId from, std::span<const std::byte> frame) override {
+    observer_.onTransportFrame(from, frame);
   }
   void onPeerEnded(PeerId peer) override { observer_.onPeerEnded(peer); }
   void onStreamWanted(PeerId peer) override { observer_.onStreamWanted(peer); }
@@ -251,7 +251,7 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
         peer, explain ? "no shared memory with it (" + reason->second + "), and " + why : why);
   }
 
-  void openOther(const LaneOpener& other) {
+  void openOther(const TransportOpener& other) {
     std::string why = "transport='shm'";
     try {
       if (config_.use != Use::only) other_ = other(*this);
@@ -261,7 +261,7 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
       if (config_.log) config_.log("only the shared-memory transport is available: " + why);
     }
     has_other_ = other_ != nullptr;
-    if (!has_other_) other_ = std::make_unique<NoLane>(why, *this);
+    if (!has_other_) other_ = std::make_unique<NoTransport>(why, *this);
   }
 
   void openOwn() {
@@ -390,7 +390,7 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
     while (events < kBatch && link.next(entry, payload)) {
       const std::span<const std::byte> header{entry.header.data(), entry.header_bytes};
       if (entry.is_frame != 0) {
-        observer_.onLaneFrame(link.peer(), header);
+        observer_.onTransportFrame(link.peer(), header);
       } else {
         reported_ = &link;
         reported_payload_ = payload.data();
@@ -492,7 +492,7 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
 }  // namespace
 
 std::unique_ptr<engine::Transport> makeTransport(Config config, engine::TransportObserver& observer,
-                                                 const LaneOpener& other) {
+                                                 const TransportOpener& other) {
   return std::make_unique<ShmTransport>(std::move(config), observer, other);
 }
 

@@ -31,12 +31,13 @@ struct Config {
 };
 
 // Opens the other lane, which reports to that observer; may throw std::runtime_error.
-using LaneOpener = std::function<std::unique_ptr<engine::Transport>(engine::TransportObserver&)>;
+using TransportOpener =
+    std::function<std::unique_ptr<engine::Transport>(engine::TransportObserver&)>;
 
 // Puts shared memory in front of what `other` opens, which is not called for Use::only. One of the
 // two is enough: without a segment of this process the other lane takes everything, and where that
 // can not be opened or breaks, peers that share memory stay. std::runtime_error: there is neither.
 std::unique_ptr<engine::Transport> makeTransport(Config config, engine::TransportObserver& observer,
-                                                 const LaneOpener& other);
+                                                 const TransportOpener& other);
 
 }  // namespace papilio::shm

@@ -18,7 +18,7 @@ bool watch(int epoll, int operation, int fd, std::uint32_t events) {
 }
 
 [[noreturn]] void failToWatch(int error) {
-  throw std::system_error(error, std::generic_category(), "watching the lanes (epoll)");
+  throw std::system_error(error, std::generic_category(), "watching the transports (epoll)");
 }
 
 }  // namespace

@@ -56,7 +56,7 @@ using MachineCalls =
                     &Machine::onAccepted, &Machine::onReduced, &Machine::onDamaged,
                     &Machine::onBlocksPosted, &Machine::control, &Machine::onPeerUp,
                     &Machine::onPeerGone, &Machine::onPaused, &Machine::onHeard, &Machine::tick,
-                    &Machine::onBallot, &Machine::onExpendable, &Machine::onHuddled,
+                    &Machine::onViewChange, &Machine::onExpendable, &Machine::onFastPathDone,
                     &Machine::onBusyLimit, &Machine::onPlan, &Machine::expel, &Machine::onExcuse>;
 
 // What a machine answered, as a number: two builds that answer alike have the same ones. For

@@ -32,7 +32,7 @@ bool RdmaLinks::serves(const engine::Route& route) const {
   return owner_.config.rdma.use == RdmaUse::all_peers || !route.address.empty();
 }
 
-void RdmaLinks::connect(PeerId peer, const LaneAddress& address) {
+void RdmaLinks::connect(PeerId peer, const TransportAddress& address) {
   if (!obstacle_.empty()) return report(Cause::this_host, "its peers", obstacle_);
   if (worker_ == nullptr) return;
   const std::string name = printable(address.name);

@@ -36,7 +36,7 @@ class RdmaLinks {
   // Empty if the cards are not open.
   Bytes address() const { return worker_ != nullptr ? worker_->address().own : Bytes{}; }
 
-  void connect(PeerId peer, const LaneAddress& address);
+  void connect(PeerId peer, const TransportAddress& address);
   void retire(PeerId peer);
   void close(PeerId peer);
   void closeAll();

@@ -13,10 +13,10 @@
 #include "tcp_transport/sockets.hpp"
 #include "tcp_transport/streams.hpp"
 #include "ucx_transport/endpoint_table.hpp"
-#include "ucx_transport/lane_address.hpp"
 #include "ucx_transport/rdma_links.hpp"
 #include "ucx_transport/sends.hpp"
 #include "ucx_transport/settings.hpp"
+#include "ucx_transport/transport_address.hpp"
 #include "ucx_transport/worker.hpp"
 
 namespace papilio::ucx {
@@ -73,7 +73,7 @@ class UcxTransport final : public engine::Transport {
     try {
       Worker& worker = workerOn(routes_[process]);
       worker_of_[peer] = &worker;
-      LaneAddress to = unpack(address);
+      TransportAddress to = unpack(address);
       if (rdma_.serves(routes_[process])) rdma_.connect(peer, to);
       const bool calls =
           std::tie(worker.address().socket, config_.self) > std::tie(to.socket, process);
@@ -172,7 +172,7 @@ class UcxTransport final : public engine::Transport {
     });
   }
 
-  std::string laneName(PeerId peer) const override {
+  std::string transportName(PeerId peer) const override {
     auto way = rdma_.wayTo(peer);
     if (!way) way = endpoints_.wayTo(peer);
     if (way) return "ucx " + way->transport + "/" + way->device;
@@ -216,7 +216,7 @@ class UcxTransport final : public engine::Transport {
   struct Expected {  // to call
     PeerId peer;
     ProcessId process;
-    LaneAddress to;
+    TransportAddress to;
     Clock::time_point until;
   };
   struct Early {  // sent to such a peer
@@ -225,7 +225,7 @@ class UcxTransport final : public engine::Transport {
   };
 
   Bytes addressOn(const Worker& worker, const engine::Route& route) const {
-    LaneAddress address = worker.address();
+    TransportAddress address = worker.address();
     if (rdma_.serves(route)) address.rdma = rdma_.address();
     const auto name = std::as_bytes(std::span(config_.name));
     address.name.assign(name.begin(), name.end());

@@ -6,7 +6,7 @@
 #include <functional>
 #include <span>
 
-#include "ucx_transport/lane_address.hpp"
+#include "ucx_transport/transport_address.hpp"
 #include "ucx_transport/ucx_context.hpp"
 
 namespace papilio::ucx {
@@ -27,7 +27,7 @@ class Worker {
 
   ucp_worker_h get() const { return listening_.worker.get(); }
   const engine::Route& route() const { return route_; }
-  const LaneAddress& address() const { return address_; }
+  const TransportAddress& address() const { return address_; }
   std::span<const sockaddr_storage> sockets() const { return listening_.sockets; }
 
  private:
@@ -38,7 +38,7 @@ class Worker {
   const Receive receive_;
   ContextPtr context_;
   Listening listening_;
-  LaneAddress address_;
+  TransportAddress address_;
 };
 
 }  // namespace papilio::ucx

@@ -11,7 +11,7 @@ import torch.distributed as dist
 
 from papilio._backend.group.group import Group
 from papilio._backend.group.view import is_miner
-from papilio._backend.monitoring import _glance
+from papilio._backend.monitoring import _snapshot
 from papilio._backend.runtime import _gpus, _notes
 from papilio._errors import Evicted, PeerFailed
 from papilio._job import setup
@@ -164,7 +164,7 @@ class Job:
         Unless it ``waits``, it is no collective, and the first loop compares the definitions.
         """
         self.hangs.start()
-        _glance.sections["goodput"] = self.group.keep(Goodput, self.goodput).seconds
+        _snapshot.sections["goodput"] = self.group.keep(Goodput, self.goodput).seconds
         self.membership.be_patient()
         ranks = self.unit.ranks or self.membership.layout.replica_of[self.membership.rank]
         if len(ranks) > 1:

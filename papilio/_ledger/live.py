@@ -3,7 +3,7 @@
 import dataclasses
 from typing import TYPE_CHECKING, NamedTuple
 
-from papilio._backend.monitoring import _glance
+from papilio._backend.monitoring import _snapshot
 from papilio._ledger import display
 from papilio._ledger.tally import Score
 
@@ -18,7 +18,7 @@ class _Published(NamedTuple):
 def publish(group: "Group", windows: int, scores: list[Score]) -> None:
     group.keep(_Published, _Published(scores))
     section = {"windows": windows, "members": [dataclasses.asdict(one) for one in scores]}
-    _glance.sections["scores"] = lambda: section
+    _snapshot.sections["scores"] = lambda: section
 
 
 def metrics(group: "Group") -> str:

@@ -20,7 +20,7 @@ _RETRY = 5.0  # seconds after a failure that torch logs
 
 
 class Watch(threading.Thread):
-    """Passes join requests to the ballot, sends and reads heartbeats, and writes backups."""
+    """Passes join requests to the view change, sends and reads heartbeats, and writes backups."""
 
     def __init__(
         self, group: Group, discovery: Discovery, absent: Callable[[], set[int]], wait: float

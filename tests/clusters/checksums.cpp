@@ -25,16 +25,17 @@ using Bytes = std::vector<std::byte>;
 bool print(std::span<const std::byte> data, Store how) {
   const Bytes old(data.rbegin(), data.rend());
   Bytes copied = old, replaced = old, verified = old, saved(data.size());
-  Marks marks{};
+  IntermediateChecksums intermediates{};
   RunningChecksum running;
-  running.markInto(&marks);
+  running.storeIntermediatesIn(&intermediates);
   const std::uint32_t sum = running.end(data);
   std::printf("%zu %08x %08x %08x %08x\n", data.size(), sum, checksum(data, 7), crc32c(data, 7),
-              crc32c(std::as_bytes(std::span(marks))));
+              crc32c(std::as_bytes(std::span(intermediates))));
   return copyWithChecksum(copied.data(), data, how) == sum &&
          replaceWithChecksum(replaced.data(), data, saved.data(), how) == sum &&
-         copyIfIntact(verified.data(), data, marks, sum, how) && std::ranges::equal(copied, data) &&
-         replaced == copied && verified == copied && saved == old;
+         copyIfIntact(verified.data(), data, intermediates, sum, how) &&
+         std::ranges::equal(copied, data) && replaced == copied && verified == copied &&
+         saved == old;
 }
 
 }  // namespace

@@ -230,7 +230,7 @@ EACH_TELLS = "for root in range(n): dist.broadcast(torch.ones(10), root)"
     [("", GATHER, "fine"), ("", TELL, "fine"), (SHARDED, GATHER, [1]), (EACH_TELLS, TELL, [1])],
     ids=["gather", "broadcast", "gather of shards", "broadcast of parts"],
 )
-def test_nobody_stands_in_for_a_part(before, call, outcome):
+def test_nobody_substitutes_for_sharded_state(before, call, outcome):
     """Sharded models and optimizers show themselves by what they call."""
     with Cluster(3) as ranks:
         for rank in ranks:

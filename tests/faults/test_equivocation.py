@@ -50,9 +50,9 @@ result = [algorithm, papilio.stats()["equivocations"]]
 
 
 @pytest.mark.timing
-def test_a_huddle_says_what_its_round_would_have():
+def test_the_fast_path_reports_the_digest_of_an_ordinary_round():
     """Of a small round only the reducer hears, which is the same one here. On a busy machine that
-    call may never be a huddle, so only an idle one must get there."""
+    call may never take the fast path, so only an idle one must get there."""
     environments = [{}, {}, {}, {}]
     environments[REDUCER] = {"PAPILIO_TEST_DAMAGE": f"returning:{SEQ}:to={MISLED}"}
     for _ in range(20 if TIMED else 8):

@@ -13,7 +13,7 @@ from patience import SHORT_PATIENCE
 from tiers import cases
 from timing import check_duration
 
-pytestmark = [pytest.mark.usefixtures("lane"), pytest.mark.timing]
+pytestmark = [pytest.mark.usefixtures("transport"), pytest.mark.timing]
 
 PATIENCE = SHORT_PATIENCE
 NUMEL = 1 << 20  # 4 MiB
@@ -57,9 +57,9 @@ def freeze_and_continue(victim: int, options: dict):
 
 
 @pytest.mark.parametrize(
-    ("lane", "victim"),
+    ("transport", "victim"),
     cases(list(itertools.product(["shm", "ucx"], range(4))), quick=[("shm", 0), ("ucx", 3)]),
-    indirect=["lane"],
+    indirect=["transport"],
 )
 def test_freeze_and_continue(victim):
     freeze_and_continue(victim, {"patience": PATIENCE})

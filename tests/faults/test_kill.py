@@ -11,18 +11,18 @@ from patience import LONG_PATIENCE
 from tiers import cases
 from timing import check_duration
 
-pytestmark = pytest.mark.usefixtures("lane")
+pytestmark = pytest.mark.usefixtures("transport")
 
 NUMEL = 16 * 1024 * 1024  # 64 MiB of float32
 LIMIT = 1.0  # seconds from the kill, or from the call when the rank was dead before
 REPEAT = 50 if SOAK else 1
 
 
-def on_both_lanes(victims: list, ci: tuple):
-    """Parametrizes a test with each lane and each (victim, store_in_rank0)."""
-    values = [(lane, *victim) for lane in ("shm", "ucx") for victim in victims]
+def on_both_transports(victims: list, ci: tuple):
+    """Parametrizes a test with each transport and each (victim, store_in_rank0)."""
+    values = [(transport, *victim) for transport in ("shm", "ucx") for victim in victims]
     return pytest.mark.parametrize(
-        ("lane", "victim", "store_in_rank0"), cases(values, ci=[ci]), indirect=["lane"]
+        ("transport", "victim", "store_in_rank0"), cases(values, ci=[ci]), indirect=["transport"]
     )
 
 
@@ -116,7 +116,7 @@ def kill_during(victim: int, store_in_rank0: bool, share: float) -> bool:
 
 @pytest.mark.timeout(1800 if SOAK else 300)
 @pytest.mark.timing
-@on_both_lanes([(0, True), (0, False), (1, False), (3, False)], ci=("ucx", 0, True))
+@on_both_transports([(0, True), (0, False), (1, False), (3, False)], ci=("ucx", 0, True))
 def test_kill_during(victim, store_in_rank0):
     chance = random.Random(victim)
     proven, latest = 0, 0.9
@@ -131,7 +131,7 @@ def test_kill_during(victim, store_in_rank0):
 
 @pytest.mark.timeout(900 if SOAK else 300)
 @pytest.mark.timing
-@on_both_lanes([(0, True), (2, False)], ci=("shm", 0, True))
+@on_both_transports([(0, True), (2, False)], ci=("shm", 0, True))
 def test_kill_before(victim, store_in_rank0):
     for _ in range(REPEAT):
         with Cluster(4, store_in_rank0=store_in_rank0, patience=LONG_PATIENCE) as ranks:
@@ -145,7 +145,7 @@ def test_kill_before(victim, store_in_rank0):
 
 @pytest.mark.timeout(900 if SOAK else 300)
 @pytest.mark.timing
-@on_both_lanes([(0, True), (1, False)], ci=("shm", 1, False))
+@on_both_transports([(0, True), (1, False)], ci=("shm", 1, False))
 def test_kill_after(victim, store_in_rank0):
     """The victim has its result and dies; what it owed the others as a reducer may be missing."""
     for _ in range(REPEAT):

@@ -4,7 +4,7 @@ import pytest
 from cluster import Cluster
 from tiers import cases
 
-pytestmark = pytest.mark.usefixtures("lane")
+pytestmark = pytest.mark.usefixtures("transport")
 
 
 @pytest.mark.parametrize("kind", ["numel", "dtype"])
@@ -58,7 +58,7 @@ def test_two_ranks_that_disagree_both_fail():
             assert answer["mine"] != answer["theirs"]
 
 
-@pytest.mark.parametrize("lane", cases(["shm", "ucx"], ci=["shm"]), indirect=True)
+@pytest.mark.parametrize("transport", cases(["shm", "ucx"], ci=["shm"]), indirect=True)
 @pytest.mark.parametrize(
     ("call", "advice"),
     [

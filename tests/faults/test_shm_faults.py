@@ -17,7 +17,7 @@ pytestmark = pytest.mark.timing
 
 TIMES = 500 if SOAK else 10
 SHARED = {"PAPILIO_TRANSPORT": "shm"}
-NUMEL = 270_003  # above 1 MiB: no huddle, and several chunks per shard
+NUMEL = 270_003  # above 1 MiB: no fast path, and several chunks per shard
 LIMIT = 2.0  # seconds of a call, whoever is killed or stopped meanwhile
 PATIENCE = 0.1
 ROUNDS = """

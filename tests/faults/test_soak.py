@@ -25,12 +25,12 @@ def sizes(count: int, seed: int) -> list:
     return out + [1, LARGEST]
 
 
-@pytest.mark.usefixtures("lane")
+@pytest.mark.usefixtures("transport")
 @pytest.mark.timeout(3600 if SOAK else 300)
 @pytest.mark.parametrize(
-    ("lane", "rounds"),
+    ("transport", "rounds"),
     cases([("shm", 100), ("shm", ROUNDS), ("ucx", ROUNDS)], ci=[("shm", 100)]),
-    indirect=["lane"],
+    indirect=["transport"],
 )
 def test_mixed_sizes(rounds):
     with Cluster(4, patience=LONG_PATIENCE) as ranks:
@@ -57,7 +57,7 @@ def test_mixed_sizes(rounds):
             assert rank.run("result = len(papilio.blacklist())") == 0
 
 
-@pytest.mark.usefixtures("lane")
+@pytest.mark.usefixtures("transport")
 def test_memory_of_a_large_all_reduce():
     """64 MiB on 4 ranks: at most 128 MiB beyond the tensor, at the peak."""
     prepare = """

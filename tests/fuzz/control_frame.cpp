@@ -21,7 +21,7 @@ std::vector<Bytes> seeds() {
                                         msg::Status{},
                                         msg::Out{{}, Reason::schema, RoundShape{}, RoundShape{}},
                                         msg::Next{Rank{0}, 7, view},
-                                        msg::Huddle{}};
+                                        msg::FastPathMemory{}};
   require(bodies.size() == std::variant_size_v<ControlBody>);
   std::vector<Bytes> out;
   for (const auto& body : bodies) out.push_back(encode({GroupId{1}, body}));

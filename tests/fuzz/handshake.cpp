@@ -5,7 +5,7 @@
 #include "control/hello.hpp"
 #include "fuzz/fuzz.hpp"
 #include "shm_transport/shm_address.hpp"
-#include "ucx_transport/lane_address.hpp"
+#include "ucx_transport/transport_address.hpp"
 
 namespace papilio::fuzz {
 
@@ -13,9 +13,10 @@ namespace {
 
 bool parseDataAddress(const Bytes& address) {
   const shm::Parts parts = shm::split(address);
-  if (parts.own) require(shm::join(parts.own, parts.other_lane) == address);
+  if (parts.own) require(shm::join(parts.own, parts.other_transport) == address);
   try {
-    require(std::ranges::equal(ucx::pack(ucx::unpack(parts.other_lane)), parts.other_lane));
+    require(
+        std::ranges::equal(ucx::pack(ucx::unpack(parts.other_transport)), parts.other_transport));
     return true;
   } catch (const std::runtime_error&) {
     return false;

@@ -39,7 +39,7 @@ struct Target final : engine::ControlObserver {
     message.writeBytes(header);
     message.writeBytes(payload);
   }
-  void onPing(PeerId, const engine::LaneNote&) override {}
+  void onPing(PeerId, const engine::TransportNote&) override {}
   void onPong(PeerId, Duration) override {}
 
   engine::DriveLock drive_lock;

@@ -46,7 +46,7 @@ def test_this_tree_is_clean():
         ("papilio/_miners/rules/a.py", "import time", "pure"),
         ("papilio/_diloco/rules/a.py", "from papilio._backend.group.group import Group", "pure"),
         ("papilio/_job/a.py", "world.backend._expel(1)", "only Group"),
-        ("csrc/newroom/a.cpp", "int x;", "room table"),
+        ("csrc/newmodule/a.cpp", "int x;", "module table"),
         ("csrc/engine/a.cpp", "// TODO: later", "left over"),
         ("tests/faults/test_a.py", "    time.sleep(1)", "in a test"),
         ("tests/faults/test_a.py", "threading.Event().wait(0.5)", "in a test"),

@@ -22,10 +22,10 @@ Link::Link(Site& site, Observer& observer, const std::string& record)
       observer_(observer),
       text_(record),
       record_(parseRecord(record)),
-      control_(makeLane(Purpose::control)),
-      data_(makeLane(Purpose::data)) {}
+      control_(makeChannel(Purpose::control)),
+      data_(makeChannel(Purpose::data)) {}
 
-Link::Lane Link::makeLane(Purpose purpose) {
+Link::DialedChannel Link::makeChannel(Purpose purpose) {
   return {purpose,
           Channel(leads(),
                   {[this](Kind kind, ByteView body) { onMessage(kind, body); },
@@ -130,19 +130,19 @@ void Link::tick(Time now, bool isolated) {
   dial(data_, now, isolated);
 }
 
-void Link::dial(Lane& lane, Time now, bool isolated) {
-  const Redial::Path path = pathOf(lane.channel, now);
-  const Redial::Due due = lane.redial.look(now, path, isolated);
-  lane.needs_forwarder = path == Redial::Path::none && (lane.needs_forwarder || due.relayed);
-  std::erase_if(lane.calls, [](const auto& call) { return call->over(); });
+void Link::dial(DialedChannel& dialed, Time now, bool isolated) {
+  const Redial::Path path = pathOf(dialed.channel, now);
+  const Redial::Due due = dialed.redial.look(now, path, isolated);
+  dialed.needs_forwarder = path == Redial::Path::none && (dialed.needs_forwarder || due.relayed);
+  std::erase_if(dialed.calls, [](const auto& call) { return call->over(); });
   if (due.direct) {
     int before = 0;
     const Duration limit = member_ ? Call::kHandshakeTime : first_handshake_time_;
-    for (const Endpoint& way : ways()) place(lane, {way, {}, kBetweenWays * before++, limit});
+    for (const Endpoint& way : ways()) place(dialed, {way, {}, kBetweenWays * before++, limit});
   }
 }
 
-bool Link::Lane::callsThrough(const std::vector<Endpoint>& forwarders) const {
+bool Link::DialedChannel::callsThrough(const std::vector<Endpoint>& forwarders) const {
   return std::ranges::any_of(calls, [&](const auto& call) {
     return !call->over() && call->target().behind &&
            std::ranges::count(forwarders, call->target().endpoint) > 0;
@@ -155,26 +155,26 @@ int Link::callsThrough(const std::vector<Endpoint>& forwarders) const {
 
 int Link::dialThrough(const std::vector<Endpoint>& forwarders) {
   int started = 0;
-  for (Lane* lane : {&control_, &data_}) {
-    if (ended_ || !lane->needs_forwarder || lane->callsThrough(forwarders)) continue;
-    lane->needs_forwarder = false;
-    place(*lane, {forwarders[lane->turn++ % forwarders.size()], record_.process});
+  for (DialedChannel* dialed : {&control_, &data_}) {
+    if (ended_ || !dialed->needs_forwarder || dialed->callsThrough(forwarders)) continue;
+    dialed->needs_forwarder = false;
+    place(*dialed, {forwarders[dialed->turn++ % forwarders.size()], record_.process});
     ++started;
   }
   return started;
 }
 
-void Link::place(Lane& lane, const Call::Target& target) {
+void Link::place(DialedChannel& dialed, const Call::Target& target) {
   const auto same = [&](const auto& call) { return call->target().endpoint == target.endpoint; };
-  if (std::ranges::any_of(lane.calls, same)) return;
-  const auto on_frame = [this, &lane](Call& call, Kind kind, ByteView body) {
-    kind == Kind::secured ? onSecured(lane, call) : onAnswer(lane, call, kind, body);
+  if (std::ranges::any_of(dialed.calls, same)) return;
+  const auto on_frame = [this, &dialed](Call& call, Kind kind, ByteView body) {
+    kind == Kind::secured ? onSecured(dialed, call) : onAnswer(dialed, call, kind, body);
   };
-  lane.calls.push_back(
+  dialed.calls.push_back(
       Call::start(site_, target, on_frame, std::bind_front(&Link::onFailure, this)));
 }
 
-void Link::onSecured(Lane& lane, Call& call) {
+void Link::onSecured(DialedChannel& dialed, Call& call) {
   if (!record_.belongsTo(call.connection().session().peer())) {
     call.cancel();
     return onFailure(call, Call::Failure::nobody_listens, "another process answers there");
@@ -182,22 +182,22 @@ void Link::onSecured(Lane& lane, Call& call) {
   const bool relayed = call.connection().nested();
   if (!relayed && !reached_) reached_ = call.target().endpoint;
   const Time now = realTime();
-  lane.channel.tick(now);
+  dialed.channel.tick(now);
   const auto offered = relayed ? Redial::Path::relayed : Redial::Path::direct;
-  if (pathOf(lane.channel, now) >= offered) return call.cancel();
-  sayHello(lane, call.connection(), lane.channel.propose());
+  if (pathOf(dialed.channel, now) >= offered) return call.cancel();
+  sayHello(dialed, call.connection(), dialed.channel.propose());
 }
 
-void Link::sayHello(Lane& lane, Connection& connection, std::uint64_t number) {
+void Link::sayHello(DialedChannel& dialed, Connection& connection, std::uint64_t number) {
   LinkHello hello = site_.helloOver(connection);
-  hello.purpose = lane.purpose;
+  hello.purpose = dialed.purpose;
   hello.addressee = record_.process;
   hello.connection = number;
-  hello.received = lane.channel.state().received();
+  hello.received = dialed.channel.state().received();
   connection.send(Kind::link_hello, encodeLinkHello(hello));
 }
 
-void Link::onAnswer(Lane& lane, Call& call, Kind kind, ByteView body) {
+void Link::onAnswer(DialedChannel& dialed, Call& call, Kind kind, ByteView body) {
   if (kind == Kind::refusal) return end(engine::DownCause::rejected, printable(body));
   const auto hello =
       kind == Kind::link_hello ? site_.readHello(call.connection(), body) : std::nullopt;
@@ -212,7 +212,7 @@ void Link::onAnswer(Lane& lane, Call& call, Kind kind, ByteView body) {
     return;
   }
   if (!call.target().behind) reached_ = call.target().endpoint;
-  adopt(lane, call.release(), *hello, tls::Role::dialer);
+  adopt(dialed, call.release(), *hello, tls::Role::dialer);
 }
 
 bool Link::listenedAt(const Call::Target& target) const {
@@ -242,19 +242,19 @@ void Link::answer(const ConnectionPtr& connection, const LinkHello& theirs) {
         tls::Role::listener);
 }
 
-void Link::adopt(Lane& lane, const ConnectionPtr& connection, const LinkHello& theirs,
+void Link::adopt(DialedChannel& dialed, const ConnectionPtr& connection, const LinkHello& theirs,
                  tls::Role role) {
-  const bool resumes = !lane.channel.healthy(realTime()) && lane.channel.state().received() > 0;
-  if (!lane.channel.adopt(connection, theirs)) return connection->close();
-  if (crossesInternet()) lane.channel.tune(site_.config.congestion);
-  if (role == tls::Role::listener) sayHello(lane, *connection, theirs.connection);
+  const bool resumes = !dialed.channel.healthy(realTime()) && dialed.channel.state().received() > 0;
+  if (!dialed.channel.adopt(connection, theirs)) return connection->close();
+  if (crossesInternet()) dialed.channel.tune(site_.config.congestion);
+  if (role == tls::Role::listener) sayHello(dialed, *connection, theirs.connection);
   std::error_code invalid;
   claimed_ = asio::ip::make_address(theirs.my_address, invalid);
   if (!connection->nested()) {
     observed_ = peerAddress(*connection);
     if (!isPrivate(observed_)) claimed_ = observed_;
-    round_trip_.onKernel(lane.channel.tcp().round_trip);
-    if (lane.purpose == Purpose::control) requestEcho();
+    round_trip_.onKernel(dialed.channel.tcp().round_trip);
+    if (dialed.purpose == Purpose::control) requestEcho();
   }
   why_.clear();
   site_.counters.resumed += resumes ? 1 : 0;
@@ -266,15 +266,15 @@ void Link::adopt(Lane& lane, const ConnectionPtr& connection, const LinkHello& t
     hello.address = textOf(reached_.value_or(record_.endpoints.front()));
     observer_.onUp(*this, hello);
   }
-  lane.channel.write();
+  dialed.channel.write();
 }
 
 void Link::end(engine::DownCause cause, const std::string& why) {
   if (std::exchange(ended_, true)) return;
   why_ = why;
-  for (Lane* lane : {&control_, &data_}) {
-    for (const auto& call : std::exchange(lane->calls, {})) call->cancel();
-    lane->channel.close();
+  for (DialedChannel* dialed : {&control_, &data_}) {
+    for (const auto& call : std::exchange(dialed->calls, {})) call->cancel();
+    dialed->channel.close();
   }
   observer_.onEnded(*this, cause);
 }

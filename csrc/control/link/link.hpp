@@ -50,7 +50,7 @@ class Link {
   void end(engine::DownCause cause, const std::string& why);
 
  private:
-  struct Lane {
+  struct DialedChannel {
     Purpose purpose;
     Channel channel;
     Redial redial;
@@ -61,18 +61,19 @@ class Link {
     bool callsThrough(const std::vector<Endpoint>& forwarders) const;
   };
 
-  Lane makeLane(Purpose purpose);
+  DialedChannel makeChannel(Purpose purpose);
   bool crossesInternet() const;
   void onMessage(Kind kind, ByteView body);
   void requestEcho();
-  void dial(Lane& lane, Time now, bool isolated);
-  void place(Lane& lane, const Call::Target& target);
-  void onSecured(Lane& lane, Call& call);
-  void onAnswer(Lane& lane, Call& call, Kind kind, ByteView body);
+  void dial(DialedChannel& dialed, Time now, bool isolated);
+  void place(DialedChannel& dialed, const Call::Target& target);
+  void onSecured(DialedChannel& dialed, Call& call);
+  void onAnswer(DialedChannel& dialed, Call& call, Kind kind, ByteView body);
   void onFailure(const Call& call, Call::Failure failure, const std::string& why);
   bool listenedAt(const Call::Target& target) const;
-  void sayHello(Lane& lane, Connection& connection, std::uint64_t number);
-  void adopt(Lane& lane, const ConnectionPtr& connection, const LinkHello& theirs, tls::Role role);
+  void sayHello(DialedChannel& dialed, Connection& connection, std::uint64_t number);
+  void adopt(DialedChannel& dialed, const ConnectionPtr& connection, const LinkHello& theirs,
+             tls::Role role);
 
   Site& site_;
   Observer& observer_;
@@ -82,8 +83,8 @@ class Link {
   // Until the link is first up, each handshake that times out gives the next one twice the time.
   Duration first_handshake_time_ = Call::kHandshakeTime;
   Time awaited_until_{};  // the peer's host is not silent before then
-  Lane control_;
-  Lane data_;
+  DialedChannel control_;
+  DialedChannel data_;
   std::optional<tls::Member> member_;  // once the link has been up
   std::optional<Endpoint> reached_;
   asio::ip::address observed_;  // on the last direct connection

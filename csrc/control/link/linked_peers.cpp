@@ -51,7 +51,7 @@ bool LinkedPeers::sendFrame(engine::PeerId peer, ByteView frame) const {
   return link != nullptr && link->member() && sendBounded(*link, Kind::data, frame);
 }
 
-void LinkedPeers::ping(engine::PeerId peer, const engine::LaneNote& note) {
+void LinkedPeers::ping(engine::PeerId peer, const engine::TransportNote& note) {
   Link& link = *links_.at(peer);
   Peer* known = peerOf(link);
   if (known == nullptr || known->pinged) return;

@@ -8,7 +8,7 @@
 
 namespace papilio::control {
 
-class LinkedPeers final : public engine::LinkLane {
+class LinkedPeers final : public engine::LinkTransport {
  public:
   explicit LinkedPeers(engine::ControlObserver& observer) : observer_(observer) {}
 
@@ -17,7 +17,7 @@ class LinkedPeers final : public engine::LinkLane {
   Link* find(engine::PeerId peer) const;
   void clear();
   bool sendFrame(engine::PeerId peer, ByteView frame) const;
-  void ping(engine::PeerId peer, const engine::LaneNote& note);
+  void ping(engine::PeerId peer, const engine::TransportNote& note);
 
   // Events of links. Those of a link that is not bound are ignored.
   void onUp(const Link& link, const engine::PeerHello& hello);

@@ -44,7 +44,7 @@ class TestHook {
       hold();
     }
   }
-  void inHuddle(TestPhase phase, Seq seq) {
+  void inFastPath(TestPhase phase, Seq seq) {
     if (phase == phase_ && seq_ != Seq{0} && seq >= seq_) [[unlikely]] {
       hold();
     }

@@ -1,4 +1,4 @@
-// A sum that is tried the short way (huddle.hpp), and what has come of it.
+// A sum that is tried the short way (fast_path.hpp), and what has come of it.
 #pragma once
 
 #include <chrono>
@@ -26,7 +26,7 @@ struct WholeSum {
     return {0, numel, fault::Source::reduced, ContributorSet::firstN(ranks), all};
   }
   // `room`: of an earlier one, to spare an allocation.
-  fault::Report report(std::vector<fault::ReportChunk> room = {}) const {
+  fault::Report report(std::vector<fault::ReportChunk> storage = {}) const {
     fault::Report out;
     out.shape = shape;
     out.seq = seq;
@@ -34,7 +34,7 @@ struct WholeSum {
     out.nbytes = shape.numel * elementSize(shape.dtype);
     out.algorithm = algorithm;
     out.elapsed = elapsed;
-    out.chunks = std::move(room);
+    out.chunks = std::move(storage);
     out.chunks.assign(1, first(shape.numel));
     return out;
   }

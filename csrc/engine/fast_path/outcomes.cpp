@@ -49,10 +49,10 @@ void AttemptOutcomes::record(Seq seq, Attempt& sum) const {
 void AttemptOutcomes::finish(const Ticket& ticket, const Attempt& sum) {
   if (!sum.done) return ticket.fail(sum.shape, fault::ErrorKind::aborted, sum.failure);
   if (!ticket.done) return;
-  thread_local std::vector<fault::ReportChunk> room;
-  Completion completion{ticket.seq, sum.done->report(std::move(room)), {}, std::nullopt};
+  thread_local std::vector<fault::ReportChunk> storage;
+  Completion completion{ticket.seq, sum.done->report(std::move(storage)), {}, std::nullopt};
   ticket.done(completion);
-  room = std::move(completion.report.chunks);
+  storage = std::move(completion.report.chunks);
 }
 
 void AttemptOutcomes::shorten(Ticket& ticket, AllreduceRequest& request, std::uint64_t by,

@@ -1,5 +1,5 @@
 // What is left of an average whose first elements have their result from a duet that was broken off
-// (duet.hpp). It takes the long way as a shorter tensor; its caller hears of the whole one.
+// (pairwise.hpp). It takes the long way as a shorter tensor; its caller hears of the whole one.
 #pragma once
 
 #include "engine/engine.hpp"

@@ -40,41 +40,41 @@ Attempt AttemptQueue::attemptOf(const Entry& entry) const {
 }
 
 void AttemptQueue::startWaiting() {
-  while (!huddle_ && !idle()) {
+  while (!fast_path_ && !idle()) {
     const Entry& first = waiting_.front();
     const Seq seq = first.ticket.seq;
-    if (first.eligible) huddle_ = huddles_.admit(seq);
-    if (!huddle_) {
+    if (first.eligible) fast_path_ = fast_path_control_.admit(seq);
+    if (!fast_path_) {
       startRound(pop());
       continue;
     }
     const Attempt sum = attemptOf(first);
     posted_ = group_.host.now();
-    huddle_->post(seq, sum.shape, sum.tensor, group_.machine->witnessFor(seq),
-                  posted_ - first.queued);
+    fast_path_->post(seq, sum.shape, sum.tensor, group_.machine->resultDigestFor(seq),
+                     posted_ - first.queued);
   }
 }
 
 void AttemptQueue::startRound(Entry entry) {
-  huddles_.callOff(entry.ticket.seq);
+  fast_path_control_.callOff(entry.ticket.seq);
   std::visit(
       [&](auto& request) { collectives_.begin(std::move(entry.ticket), std::move(request)); },
       entry.request);
 }
 
 bool AttemptQueue::advance() {
-  if (!huddle_) return false;
-  if (huddle_->lacksRanks()) {
+  if (!fast_path_) return false;
+  if (fast_path_->lacksRanks()) {
     const Duration waited = group_.host.now() - posted_;
     const Duration bound =
         std::min(group_.config.options.patience, waiting_.front().ticket.timeout);
     if (waited < std::min(kArrivalLimit, bound / kWaitsPerPatience) && group_.machine->whole()) {
-      if (waited < kSpin && huddle_->sharesProcessor()) sched_yield();
+      if (waited < kSpin && fast_path_->sharesProcessor()) sched_yield();
       return false;
     }
-    huddle_->giveUp();
+    fast_path_->giveUp();
   }
-  if (huddle_->await(kStepsPerTurn) != Huddle::End::open) {
+  if (fast_path_->await(kStepsPerTurn) != FastPath::End::open) {
     concludeAttempt();
     startWaiting();
   }
@@ -82,11 +82,11 @@ bool AttemptQueue::advance() {
 }
 
 void AttemptQueue::concludeAttempt() {
-  const auto huddle = std::exchange(huddle_, nullptr);
+  const auto fast_path = std::exchange(fast_path_, nullptr);
   Attempt sum = attemptOf(waiting_.front());
   const Seq seq = waiting_.front().ticket.seq;
-  if (huddle->conclude(sum)) {
-    huddles_.onDone(*huddle, seq, sum.shape, sum.expendable);
+  if (fast_path->conclude(sum)) {
+    fast_path_control_.onDone(*fast_path, seq, sum.shape, sum.expendable);
     outcomes_.record(seq, sum);
   }
   Entry entry = pop();
@@ -97,7 +97,7 @@ void AttemptQueue::concludeAttempt() {
     return;
   }
   if (sum.kept != 0) {
-    huddles_.onBrokenOff(sum.kept * elementSize(sum.shape.dtype));
+    fast_path_control_.onBrokenOff(sum.kept * elementSize(sum.shape.dtype));
     outcomes_.shorten(entry.ticket, std::get<AllreduceRequest>(entry.request), sum.kept,
                       std::bind_front(&Collectives::onFallback, &collectives_));
   }
@@ -105,15 +105,15 @@ void AttemptQueue::concludeAttempt() {
 }
 
 void AttemptQueue::flush() {
-  if (huddle_) {
-    huddle_->giveUp();
+  if (fast_path_) {
+    fast_path_->giveUp();
     concludeAttempt();
   }
   while (!idle()) startRound(pop());
 }
 
 void AttemptQueue::abandon(const std::string& why) {
-  huddle_.reset();
+  fast_path_.reset();
   while (!idle()) {
     const Entry entry = pop();
     entry.ticket.fail(attemptOf(entry).shape, fault::ErrorKind::aborted, why, true);
@@ -121,7 +121,7 @@ void AttemptQueue::abandon(const std::string& why) {
 }
 
 Time AttemptQueue::nextPoll() const {
-  if (!huddle_) return kNever;
+  if (!fast_path_) return kNever;
   const Time now = group_.host.now();
   return now - posted_ < kSpin ? now : now + kPollEvery;
 }

@@ -7,7 +7,7 @@
 #include <variant>
 
 #include "engine/fast_path/outcomes.hpp"
-#include "engine/group/huddles.hpp"
+#include "engine/group/fast_path_control.hpp"
 
 namespace papilio::engine {
 
@@ -15,10 +15,10 @@ class AttemptQueue {
  public:
   using Request = std::variant<AllreduceRequest, StrictRequest>;
 
-  AttemptQueue(GroupContext& group, Collectives& collectives, Huddles& huddles)
+  AttemptQueue(GroupContext& group, Collectives& collectives, FastPathControl& fast_path_control)
       : group_(group),
         collectives_(collectives),
-        huddles_(huddles),
+        fast_path_control_(fast_path_control),
         outcomes_(group.config, group.shared) {}
 
   void submit(Ticket ticket, Request request, bool eligible);
@@ -50,10 +50,10 @@ class AttemptQueue {
 
   GroupContext& group_;
   Collectives& collectives_;
-  Huddles& huddles_;
+  FastPathControl& fast_path_control_;
   const AttemptOutcomes outcomes_;
   std::pmr::list<Entry> waiting_{&group_.memory};
-  std::shared_ptr<Huddle> huddle_;  // to which the first entry is posted
+  std::shared_ptr<FastPath> fast_path_;  // to which the first entry is posted
   Time posted_;
 };
 

@@ -40,8 +40,8 @@ const std::byte* Call::input(ChunkIndex chunk) const {
 std::byte* Call::claimBefore(ChunkIndex chunk) {
   if (!places || places->before == nullptr) return nullptr;
   std::byte* place = output(chunk);
-  std::byte* room = places->before + (place - data);
-  return claim(place, {room, layout.bytes(chunk)}) ? room : nullptr;
+  std::byte* storage = places->before + (place - data);
+  return claim(place, {storage, layout.bytes(chunk)}) ? storage : nullptr;
 }
 
 void Call::undo() const {

@@ -65,8 +65,8 @@ struct Call {
   const std::byte* input(ChunkIndex chunk) const;  // what this rank gives
   // Before anything goes to `place`: the caller is to put what is there into `room`, for undo().
   // False: that was done before.
-  bool claim(std::byte* place, std::span<const std::byte> room) {
-    return saved_.try_emplace(place, room).second;
+  bool claim(std::byte* place, std::span<const std::byte> storage) {
+    return saved_.try_emplace(place, storage).second;
   }
   // The same for output(); returns the room. nullptr: nothing is to be saved.
   std::byte* claimBefore(ChunkIndex chunk);

@@ -173,7 +173,7 @@ void Collectives::perform(const fault::effect::DropResult& e) {
 
 void Collectives::perform(const fault::effect::Notify& e) {
   if (e.event.kind == fault::EventKind::peer_lost) {
-    group_.shared->endHuddles();
+    group_.shared->endFastPath();
     sender_.dropRank(e.event.rank);  // it may have ended before it was known to be out
     payloads_.fetchResultsOf(e.event.rank);
     messages_.onGone(e.event.rank, e.event.reason);
@@ -182,13 +182,13 @@ void Collectives::perform(const fault::effect::Notify& e) {
 }
 
 // An evicted miner hears no more of the other miners, and they would not answer its messages.
-void Collectives::perform(const fault::effect::RosterChanged& e) {
+void Collectives::perform(const fault::effect::LiveMembersChanged& e) {
   if (!e.in.contains(group_.config.rank) && !std::exchange(group_.evicted, true)) {
     (group_.on_demand - group_.joined).forEach([&](Rank rank) {
       messages_.onGone(rank, Reason::unreachable);
     });
   }
-  views_.onRoster(e);
+  views_.onLiveMembers(e);
 }
 
 void Collectives::addStats(StatsMap& stats) const {
@@ -196,7 +196,7 @@ void Collectives::addStats(StatsMap& stats) const {
   const fault::MachineCounters& c = machine.counters();
   const std::initializer_list<std::pair<const char*, std::uint64_t>> counts{
       {"rounds.complete", c.rounds_complete},
-      {"huddles", c.rounds_huddled},
+      {"huddles", c.rounds_on_fast_path},
       {"rounds.degraded", c.rounds_degraded},
       {"rounds.local", c.rounds_local},
       {"rounds.failed", c.rounds_failed},

@@ -58,7 +58,7 @@ class Collectives {
   void perform(const fault::effect::DropResult& e);
   void perform(const fault::effect::Forget& e) { payloads_.buffers().forget(e.seq, e.schema); }
   void perform(const fault::effect::Notify& e);
-  void perform(const fault::effect::RosterChanged& e);
+  void perform(const fault::effect::LiveMembersChanged& e);
   void perform(const fault::effect::Warn& e) { group_.log(LogLevel::warn, e.seq, e.text); }
 
   GroupContext& group_;

@@ -18,7 +18,7 @@
 #include "engine/diagnostics/report_history.hpp"
 #include "engine/diagnostics/test_hook.hpp"
 #include "engine/engine.hpp"
-#include "engine/fast_path/huddle.hpp"
+#include "engine/fast_path/fast_path.hpp"
 #include "engine/memory/block_pool.hpp"
 #include "trace/traced_machine.hpp"
 
@@ -30,14 +30,14 @@ class GroupHost {
   virtual ~GroupHost() = default;
   virtual Time now() const = 0;
   virtual BlockPool& pool() = 0;
-  virtual Transport& lane() = 0;
+  virtual Transport& transport() = 0;
   // The payload that is being handled, where it lies; copied later if it is kept for long.
   virtual BlockRef borrow(std::span<const std::byte> payload) = 0;
   // The same, in memory that its sender keeps as long as anybody may need it; empty: it does not.
   virtual BlockRef refer(std::span<const std::byte> payload) = 0;
   virtual std::uint64_t bytesUnderWay(PeerId to) const = 0;
-  virtual void countHuddle(std::uint64_t bytes) = 0;  // posted, and as many taken
-  virtual void connect(GroupId group, Rank to) = 0;   // see GroupContext::need()
+  virtual void countFastPath(std::uint64_t bytes) = 0;  // posted, and as many taken
+  virtual void connect(GroupId group, Rank to) = 0;     // see GroupContext::need()
   virtual void sendControl(PeerId to, const ControlMessage& message) = 0;
   virtual void schedule(PeerId to) = 0;  // produce() has something for that peer
   virtual void sendFirst() = 0;          // … and what takes long comes after it
@@ -54,7 +54,7 @@ struct GroupShared {
   std::map<Rank, std::string> not_ready;  // ranks that are neither up nor gone, and why
   std::map<Rank, std::string> refused;    // ranks that this one could never meet, and why
   ReportHistory reports;
-  std::shared_ptr<Huddle> huddle;  // may be null
+  std::shared_ptr<FastPath> fast_path;  // may be null
   bool aborted = false;
   bool left = false;
   std::atomic<std::uint64_t> boundaries{0};  // that the local rank has reached
@@ -67,9 +67,9 @@ struct GroupShared {
   }
 
   // When a member is gone there are no more huddles, and their memory goes back.
-  void endHuddles() {
+  void endFastPath() {
     std::lock_guard lock(mutex);
-    if (const auto last = std::exchange(huddle, nullptr)) last->leave();
+    if (const auto last = std::exchange(fast_path, nullptr)) last->leave();
   }
 };
 
@@ -77,7 +77,7 @@ struct GroupShared {
 struct Outgoing {
   EncodedHeader header;
   BlockRef payload;
-  double pace = 0;  // see LinkLane::send()
+  double pace = 0;  // see LinkTransport::send()
 };
 
 // What came of asking for the next message to a rank. `when_idle`: there is one, ahead of its time.

@@ -24,11 +24,11 @@ Store wayInto(std::uint64_t whole, std::size_t bytes) {
 Copier::Copier(GroupContext& group)
     : group_(group), per_processor_(ranksPerProcessor(ranksOfHost(group.config))) {}
 
-KeptChunk Copier::stage(std::span<const std::byte> bytes, Marks* marks) {
+KeptChunk Copier::stage(std::span<const std::byte> bytes, IntermediateChecksums* intermediates) {
   KeptChunk out{group_.host.pool().tryAllocate(static_cast<std::uint32_t>(bytes.size()))};
   if (!out.block) return out;
   if (group_.checksums()) {
-    out.checksum = staged_.copy(out.block.data(), bytes, marks);
+    out.checksum = staged_.copy(out.block.data(), bytes, intermediates);
   } else if (widestAes() != AesWidth::none) {  // then a checksum takes no time of its own
     copyForOthers(out.block.data(), bytes);
   } else {
@@ -39,8 +39,8 @@ KeptChunk Copier::stage(std::span<const std::byte> bytes, Marks* marks) {
 
 StagedBlock Copier::stageBlock(std::span<const std::byte> bytes) {
   if (!group_.checksums() || bytes.size() < kLeastStreamed) return {stage(bytes)};
-  Marks marks{};
-  return {stage(bytes, &marks), marks};
+  IntermediateChecksums intermediates{};
+  return {stage(bytes, &intermediates), intermediates};
 }
 
 std::uint32_t Copier::putAndSum(std::byte* to, std::span<const std::byte> from,
@@ -52,7 +52,7 @@ bool Copier::putIntact(std::byte* to, std::span<const std::byte> from, std::uint
                        const DataHeader& header) const {
   const std::uint32_t sum = header.payload_checksum;
   if (group_.checksums() && (header.flags & kMarked) != 0 && widestAes() >= AesWidth::half_lines) {
-    return copyIfIntact(to, from, header.marks, sum, wayInto(whole, from.size()));
+    return copyIfIntact(to, from, header.intermediates, sum, wayInto(whole, from.size()));
   }
   if (group_.checksums() && checksum(from) != sum) return false;
   copyIntoTensor(to, from, whole);

@@ -16,7 +16,7 @@ class Copier {
   explicit Copier(GroupContext& group);
 
   // Into a new block for others; an empty one without staging memory.
-  KeptChunk stage(std::span<const std::byte> bytes, Marks* marks = nullptr);
+  KeptChunk stage(std::span<const std::byte> bytes, IntermediateChecksums* intermediates = nullptr);
   StagedBlock stageBlock(std::span<const std::byte> bytes);  // a large one with marks
   // Into one that is there; returns the checksum.
   std::uint32_t copyForOthers(std::byte* to, std::span<const std::byte> from) {

@@ -206,7 +206,7 @@ void HostChunks::averageWithFeedback(Reduction& job, bool* nonfinite) {
   using Role = ErrorFeedback::Role;
   const ErrorFeedback::Source source{.tensor = job.tensor,
                                      .shape = &shape,
-                                     .chunk = fault::roster::chunkOf(job.key.chunk),
+                                     .chunk = fault::protocol::chunkOf(job.key.chunk),
                                      .data = unrounded_.data(),
                                      .numel = job.numel,
                                      .seq = job.key.seq,

@@ -87,9 +87,9 @@ void Payloads::keepResult(const DataHeader& header, std::span<const std::byte> b
   if (bytes.size() >= kWorthHolding) {
     // Only the checksum tells whether it is still there: in a tensor that a later pass of a
     // broadcast writes to, or in its maker's memory.
-    const bool with_maker =
-        group_.checksums() && group_.host.lane().readsInPlace(group_.peers[header.src.value]);
-    if (!with_maker && applied_to != nullptr && applied_to->shape.codec == Codec::raw &&
+    const bool with_reducer =
+        group_.checksums() && group_.host.transport().readsInPlace(group_.peers[header.src.value]);
+    if (!with_reducer && applied_to != nullptr && applied_to->shape.codec == Codec::raw &&
         (group_.checksums() || applied_to->shape.kind != OpKind::broadcast) &&
         isReleasedEarly(applied_to->layout, header.chunk, group_.config.options.internet)) {
       kept.block = pool.refer({applied_to->output(header.chunk), bytes.size()}, nullptr);
@@ -133,7 +133,7 @@ KeptChunk Payloads::fetchResult(const ChunkKey& key) {
 void Payloads::fetchResultsOf(Rank owner) {
   for (const auto& [key, kept] : buffers_.results()) {
     const RoundShape* shape = group_.machine->shapeOf(key.seq, key.schema);
-    if (shape == nullptr || fault::roster::isRelaySlot(key.chunk)) continue;
+    if (shape == nullptr || fault::protocol::isRelaySlot(key.chunk)) continue;
     const Layout layout = group_.machine->members().layoutOf(*shape, key.seq);
     if (layout.owner(key.chunk) == owner) fetchResult(key);
   }
@@ -151,7 +151,7 @@ void Payloads::reduce(const fault::effect::Reduce& what) {
   Reduction job(group_.config, &group_.memory);
   job.key = {what.seq, what.schema, what.chunk};
   job.shape = *shape;
-  const ChunkIndex chunk = fault::roster::chunkOf(what.chunk);
+  const ChunkIndex chunk = fault::protocol::chunkOf(what.chunk);
   job.start = layout.range(chunk).start;
   job.numel = layout.range(chunk).size();
   job.payload_bytes = static_cast<std::uint32_t>(layout.payload(chunk));
@@ -167,7 +167,7 @@ void Payloads::reduce(const fault::effect::Reduce& what) {
 }
 
 void Payloads::addInputs(const fault::effect::Reduce& what, const Call* call, Reduction& job) {
-  const ChunkKey key{job.key.seq, job.key.schema, fault::roster::chunkOf(job.key.chunk)};
+  const ChunkKey key{job.key.seq, job.key.schema, fault::protocol::chunkOf(job.key.chunk)};
   job.kept = buffers_.takeContributions(job.key);
   what.contributors.forEach([&](Rank rank) {
     if (rank == group_.config.rank) {

@@ -8,7 +8,7 @@
 #include "engine/kernels/checked_sum.hpp"
 #include "engine/kernels/codec.hpp"
 #include "engine/memory/round_buffers.hpp"
-#include "fault/roster/relays.hpp"
+#include "fault/protocol/relays.hpp"
 
 namespace papilio::engine {
 
@@ -23,7 +23,7 @@ struct Reduction {
 
   // In the order of the ranks.
   void add(Rank rank, const std::byte* data, const fault::Term& term);
-  bool partial() const { return fault::roster::isRelaySlot(key.chunk); }
+  bool partial() const { return fault::protocol::isRelaySlot(key.chunk); }
   std::uint32_t represented() const;  // ranks
   ContributorSet senders() const;
   ContributorSet damaged() const;  // known after the sum

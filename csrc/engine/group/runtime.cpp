@@ -94,8 +94,10 @@ void GroupRuntime::onControl(Rank from, const ControlBody& body) {
   if (auto* m = std::get_if<msg::Quit>(&body); m != nullptr && m->seq == msg::Quit::kNoCall) {
     return onLostMiners(from, *m);
   }
-  if (const auto* word = std::get_if<msg::Next>(&body)) return views_.onWord(from, *word);
-  if (const auto* m = std::get_if<msg::Huddle>(&body)) return huddles_.onMemory(from, *m);
+  if (const auto* announcement = std::get_if<msg::Next>(&body))
+    return views_.onAnnouncement(from, *announcement);
+  if (const auto* m = std::get_if<msg::FastPathMemory>(&body))
+    return fast_path_control_.onMemory(from, *m);
   if (const auto* want = std::get_if<msg::Want>(&body)) group_.shared->onBegun(want->seq);
   // A late rank to which the collective sends nothing hears of it only when the others stall.
   if (const auto* ask = std::get_if<msg::Ask>(&body)) group_.shared->onBegun(ask->about);
@@ -171,7 +173,7 @@ StatsMap GroupRuntime::stats() const {
                {"view_change_under_way", views_.idle() ? 0.0 : 1.0}};
   collectives_.addStats(out);
   out["rounds_open"] += static_cast<double>(attempts_.size());
-  huddles_.addStats(out);
+  fast_path_control_.addStats(out);
   messages_.addStats(out);
   return out;
 }

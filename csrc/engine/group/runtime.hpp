@@ -20,7 +20,7 @@ class GroupRuntime {
 
   Collectives& collectives() { return collectives_; }
   AttemptQueue& attempts() { return attempts_; }
-  Huddles& huddles() { return huddles_; }
+  FastPathControl& fastPathControl() { return fast_path_control_; }
   Messages& messages() { return messages_; }
   Views& views() { return views_; }
 
@@ -66,8 +66,8 @@ class GroupRuntime {
   Views views_{group_};
   Messages messages_{group_, copier_};
   Collectives collectives_{group_, copier_, views_, messages_};
-  Huddles huddles_{group_, collectives_};
-  AttemptQueue attempts_{group_, collectives_, huddles_};
+  FastPathControl fast_path_control_{group_, collectives_};
+  AttemptQueue attempts_{group_, collectives_, fast_path_control_};
   std::map<Rank, Reason> lost_miners_;  // that this validator has reported
   bool attached_ = false;               // this rank reaches boundaries
 };

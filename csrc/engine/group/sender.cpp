@@ -79,7 +79,7 @@ Produced Sender::produceBlock(Rank to, Outgoing& out) {
     // Two of a host that exchange have work while they wait for each other, and few blocks stay in
     // the caches. The first always goes: what is under way may be held for another group's sum.
     const PeerId peer = group_.peers[to.value];
-    if (piece.next != 0 && both.recv_bytes >= bytes && group_.host.lane().readsInPlace(peer) &&
+    if (piece.next != 0 && both.recv_bytes >= bytes && group_.host.transport().readsInPlace(peer) &&
         group_.host.bytesUnderWay(peer) >= maxChunkBytes(2, group_.config.options.near)) {
       break;
     }
@@ -121,7 +121,8 @@ Produced Sender::produceContribution(Rank to, Outgoing& out, bool idle) {
 
 KeptChunk Sender::stage(Call& call, const DataHeader& header) {
   if ((header.flags & kFromRelay) == 0) return payloads_.chunks().stage(call, header.chunk);
-  return payloads_.fetchResult({header.seq, header.schema, fault::roster::relaySlot(header.chunk)});
+  return payloads_.fetchResult(
+      {header.seq, header.schema, fault::protocol::relaySlot(header.chunk)});
 }
 
 Produced Sender::produceFor(Rank reducer, Rank to, Outgoing& out, bool idle) {

@@ -12,7 +12,7 @@ namespace papilio::engine {
 
 namespace {
 
-std::size_t giversOf(const StrictPhase& phase, Rank me) {
+std::size_t contributorsOf(const StrictPhase& phase, Rank me) {
   const auto gives = [](const StrictPhase::Piece& piece) { return piece.recv_bytes != 0; };
   return std::ranges::count_if(phase.pieces, gives) - (gives(phase.pieces[me.value]) ? 1 : 0);
 }
@@ -47,12 +47,12 @@ bool StrictBlocks::place(Call& call, Rank from, const DataHeader& header,
   const auto [open, first] = call.summands.try_emplace({header.attempt, header.chunk});
   auto& summands = open->second;
   if (first) summands.push_back({me, phase.sum->own + block.start, {}, std::nullopt});
-  const bool last = summands.size() == giversOf(phase, me);
+  const bool last = summands.size() == contributorsOf(phase, me);
   Summand one{from, payload.data(), {}, header.payload_checksum};
   // Only where its sender has no more to give meanwhile: that would queue up behind it.
   const bool only_one = block.size() == piece.recv_bytes && calls_.size() == 1;
   if (!last && only_one && block.size() >= kWorthHolding &&
-      group_.host.lane().readsInPlace(group_.peers[from.value])) {
+      group_.host.transport().readsInPlace(group_.peers[from.value])) {
     one.held = group_.host.borrow(payload);
   } else if (!last) {
     if (!put(call, phase, from, block, payload, header)) return false;

@@ -4,8 +4,8 @@ namespace papilio::engine {
 
 Views::Views(GroupContext& group)
     : group_(group),
-      ballot_(group.config.rank, group.machine->members().all(), group.config.options.quorum,
-              group.config.options.miners) {
+      view_change_(group.config.rank, group.machine->members().all(), group.config.options.quorum,
+                   group.config.options.miners) {
   group.shared->boundaries = group.config.boundaries;
 }
 
@@ -13,13 +13,13 @@ Views::Views(GroupContext& group)
 // read. So a boundary that was not counted here will ask.
 void Views::look() {
   group_.shared->asks = true;
-  if (ballot_.look(group_.shared->boundaries.load())) {
-    group_.joined.forEach([&](Rank to) { group_.sendControl(to, *ballot_.word()); });
+  if (view_change_.look(group_.shared->boundaries.load())) {
+    group_.joined.forEach([&](Rank to) { group_.sendControl(to, *view_change_.announcement()); });
   }
-  group_.shared->asks = ballot_.asks();
+  group_.shared->asks = view_change_.asks();
   if (idle() && !waiting_) return;
-  group_.machine.tell<&fault::Machine::onBallot>(group_.host.now(), ballot_.lacks());
-  if (const auto boundary = ballot_.at(step_)) answer(*boundary);
+  group_.machine.tell<&fault::Machine::onViewChange>(group_.host.now(), view_change_.lacks());
+  if (const auto boundary = view_change_.at(step_)) answer(*boundary);
 }
 
 void Views::answer(const Boundary& boundary) {
@@ -36,32 +36,32 @@ void Views::onBoundary(std::uint64_t step, std::function<void(const Boundary&)> 
 }
 
 void Views::want(std::vector<Party> parties) {
-  ballot_.want(std::move(parties));
+  view_change_.want(std::move(parties));
   look();
 }
 
 // Nothing was sent to it before.
 void Views::onJoin(Rank rank) {
-  if (ballot_.word()) group_.sendControl(rank, *ballot_.word());
+  if (view_change_.announcement()) group_.sendControl(rank, *view_change_.announcement());
 }
 
-void Views::onWord(Rank from, const msg::Next& word) {
-  ballot_.hear(from, word);
+void Views::onAnnouncement(Rank from, const msg::Next& announcement) {
+  view_change_.hear(from, announcement);
   look();
 }
 
 void Views::onAhead(Rank rank) {
-  ballot_.onAhead(rank);
+  view_change_.onAhead(rank);
   look();
 }
 
-void Views::onRoster(const fault::effect::RosterChanged& roster) {
-  ballot_.onRoster(roster.in, roster.misses);
+void Views::onLiveMembers(const fault::effect::LiveMembersChanged& live_members) {
+  view_change_.onLiveMembers(live_members.in, live_members.misses);
   look();
 }
 
 void Views::tick() {
-  if (group_.host.now() >= until_) answer({Boundary::Kind::undecided, {}, ballot_.lacks()});
+  if (group_.host.now() >= until_) answer({Boundary::Kind::undecided, {}, view_change_.lacks()});
 }
 
 }  // namespace papilio::engine

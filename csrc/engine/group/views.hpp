@@ -1,11 +1,11 @@
-// Who is in the next view of a group: the ballot (fault/membership/ballot.hpp), and the rank that
-// stands at a boundary.
+// Who is in the next view of a group: the ballot (fault/membership/view_change.hpp), and the rank
+// that stands at a boundary.
 #pragma once
 
 #include <functional>
 
 #include "engine/group/context.hpp"
-#include "fault/membership/ballot.hpp"
+#include "fault/membership/view_change.hpp"
 
 namespace papilio::engine {
 
@@ -19,20 +19,20 @@ class Views {
   void want(std::vector<Party> parties);
 
   void onJoin(Rank rank);
-  void onWord(Rank from, const msg::Next& word);
+  void onAnnouncement(Rank from, const msg::Next& announcement);
   void onAhead(Rank rank);
-  void onRoster(const fault::effect::RosterChanged& roster);
+  void onLiveMembers(const fault::effect::LiveMembersChanged& live_members);
   void tick();
 
   Time nextDeadline() const { return until_; }
-  bool idle() const { return !ballot_.word(); }
+  bool idle() const { return !view_change_.announcement(); }
 
  private:
   void look();
   void answer(const Boundary& boundary);
 
   GroupContext& group_;
-  fault::Ballot ballot_;
+  fault::ViewChange view_change_;
   std::function<void(const Boundary&)> waiting_;  // the local rank …
   std::uint64_t step_ = 0;                        // … at that boundary
   Time until_ = kNever;

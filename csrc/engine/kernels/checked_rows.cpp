@@ -18,7 +18,7 @@ namespace papilio::engine {
 namespace {
 
 constexpr std::size_t kRow = RunningChecksum::kStep;
-constexpr std::size_t kBand = RunningChecksum::kBand;
+constexpr std::size_t kChecksumBlock = RunningChecksum::kChecksumBlock;
 
 struct Rows {
   std::span<const RowInput> inputs;
@@ -151,46 +151,47 @@ void sumRow(const Rows& job, auto by, auto& streams, Stream<Width>& result, std:
 // How many bytes ahead lines are asked for. On an EPYC without AVX-512 a sum of eight takes up to a
 // third longer with 2048 than with 256.
 template <class Width>
-std::uint64_t leadOf(std::size_t inputs, std::size_t bands) {
+std::uint64_t leadOf(std::size_t inputs, std::size_t blocks) {
   if (std::is_same_v<Width, HalfLines> && inputs >= 4) return 256;
-  return bands == 1 ? 2048 : 768;
+  return blocks == 1 ? 2048 : 768;
 }
 
 // So many bands side by side, from `start` to `stop`. `streams`: for each band one of each input.
-template <class Width, class Streams, std::size_t bands>
-bool sumBands(const Rows job, auto by, std::array<Streams, bands>& streams, std::uint64_t start,
-              std::uint64_t stop) {
+template <class Width, class Streams, std::size_t blocks>
+bool sumChecksumBlocks(const Rows job, auto by, std::array<Streams, blocks>& streams,
+                       std::uint64_t start, std::uint64_t stop) {
   const std::size_t count = streams[0].size();
-  const std::uint64_t lead = leadOf<Width>(count, bands);
+  const std::uint64_t lead = leadOf<Width>(count, blocks);
   typename Width::Floats odd{};
-  for (; start < stop; start += bands * kBand) {
-    std::array<Stream<Width>, bands> result;
+  for (; start < stop; start += blocks * kChecksumBlock) {
+    std::array<Stream<Width>, blocks> result;
 #pragma GCC unroll 4
-    for (std::size_t b = 0; b < bands; ++b) {
+    for (std::size_t b = 0; b < blocks; ++b) {
 #pragma GCC unroll 8
       for (std::size_t i = 0; i < count; ++i) {
         streams[b][i].data = job.inputs[i].data;
-        streams[b][i].take(job.checks ? job.inputs[i].seen : nullptr, start + b * kBand);
+        streams[b][i].take(job.checks ? job.inputs[i].seen : nullptr, start + b * kChecksumBlock);
       }
-      result[b].take(job.result, start + b * kBand);
+      result[b].take(job.result, start + b * kChecksumBlock);
     }
-    const std::uint64_t end = std::min(start + kBand, stop);
+    const std::uint64_t end = std::min(start + kChecksumBlock, stop);
     for (std::uint64_t at = start; at < end; at += kRow) {
       // Never beyond the end: what lies there may be in use by another rank.
-      std::uint64_t ahead = at + lead + (at + lead < end ? 0 : (bands - 1) * kBand);
+      std::uint64_t ahead = at + lead + (at + lead < end ? 0 : (blocks - 1) * kChecksumBlock);
       if (ahead >= stop) ahead = at;
 #pragma GCC unroll 4
-      for (std::size_t b = 0; b < bands; ++b) {
-        sumRow(job, by, streams[b], result[b], at + b * kBand, ahead + b * kBand, odd);
+      for (std::size_t b = 0; b < blocks; ++b) {
+        sumRow(job, by, streams[b], result[b], at + b * kChecksumBlock, ahead + b * kChecksumBlock,
+               odd);
       }
     }
 #pragma GCC unroll 4
-    for (std::size_t b = 0; b < bands; ++b) {
+    for (std::size_t b = 0; b < blocks; ++b) {
 #pragma GCC unroll 8
       for (std::size_t i = 0; i < count; ++i) {
-        streams[b][i].give(job.inputs[i].seen, start + b * kBand);
+        streams[b][i].give(job.inputs[i].seen, start + b * kChecksumBlock);
       }
-      result[b].give(job.result, start + b * kBand);
+      result[b].give(job.result, start + b * kChecksumBlock);
     }
   }
   const auto all = odd;
@@ -206,14 +207,14 @@ bool sumMany(const Rows& job, auto by) {
   std::pmr::monotonic_buffer_resource memory(room.data(), room.size());
   std::pmr::vector<Stream<Width>> streams(job.inputs.size(), &memory);
   std::array all{std::span(streams)};
-  return sumBands<Width>(job, by, all, 0, job.bytes);
+  return sumChecksumBlocks<Width>(job, by, all, 0, job.bytes);
 }
 
 // With the lanes in registers no store of theirs waits behind one that has missed the caches.
-template <class Width, std::size_t inputs, std::size_t bands>
+template <class Width, std::size_t inputs, std::size_t blocks>
 bool sumInRegisters(const Rows& job, auto by, std::uint64_t start, std::uint64_t stop) {
-  std::array<std::array<Stream<Width>, inputs>, bands> streams;
-  return sumBands<Width>(job, by, streams, start, stop);
+  std::array<std::array<Stream<Width>, inputs>, blocks> streams;
+  return sumChecksumBlocks<Width>(job, by, streams, start, stop);
 }
 
 template <class Width, std::size_t most>
@@ -226,9 +227,9 @@ bool sumFew(const Rows& job, auto by) {
     bool found = false;
     // Too few streams to keep the memory busy, and registers enough for more.
     if constexpr (most == 2 && std::is_same_v<Width, WholeLines>) {
-      constexpr std::size_t kBands = RunningChecksum::kSets;
-      done = job.bytes / (kBands * kBand) * (kBands * kBand);
-      found = sumInRegisters<Width, most, kBands>(job, by, 0, done);
+      constexpr std::size_t kBlocksAtOnce = RunningChecksum::kSets;
+      done = job.bytes / (kBlocksAtOnce * kChecksumBlock) * (kBlocksAtOnce * kChecksumBlock);
+      found = sumInRegisters<Width, most, kBlocksAtOnce>(job, by, 0, done);
     }
     return sumInRegisters<Width, most, 1>(job, by, done, job.bytes) || found;
   }

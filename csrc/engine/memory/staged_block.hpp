@@ -9,13 +9,13 @@
 namespace papilio::engine {
 
 struct StagedBlock : KeptChunk {
-  std::optional<Marks> marks{};
+  std::optional<IntermediateChecksums> intermediates{};
 
   void describeIn(DataHeader& header) const {
     header.payload_checksum = checksum;
-    if (!marks) return;
+    if (!intermediates) return;
     header.flags |= kMarked;
-    header.marks = *marks;
+    header.intermediates = *intermediates;
   }
 };
 

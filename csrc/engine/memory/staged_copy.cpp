@@ -43,9 +43,10 @@ StagedCopy::StagedCopy(std::size_t ranks_per_processor, Use use)
     : rule_(ruleFor(ranks_per_processor, use, isAmd())),
       every_(use == Use::few ? 4 * kEvery : kEvery) {}
 
-std::uint32_t StagedCopy::copy(std::byte* to, std::span<const std::byte> from, Marks* marks) {
+std::uint32_t StagedCopy::copy(std::byte* to, std::span<const std::byte> from,
+                               IntermediateChecksums* intermediates) {
   RunningChecksum sum;
-  sum.markInto(marks);
+  sum.storeIntermediatesIn(intermediates);
   std::size_t done = 0;
   if (from.size() >= kLarge && copies_++ % every_ == 0) done = compare(to, from, sum);
   return sum.copyEnd(to + done, from.subspan(done), wayOf(from.size()));

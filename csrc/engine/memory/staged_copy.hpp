@@ -33,7 +33,8 @@ class StagedCopy {
   explicit StagedCopy(std::size_t ranks_per_processor, Use use = Use::stream);
 
   // Copies and returns the checksum; others may be told of it then.
-  std::uint32_t copy(std::byte* to, std::span<const std::byte> from, Marks* marks = nullptr);
+  std::uint32_t copy(std::byte* to, std::span<const std::byte> from,
+                     IntermediateChecksums* intermediates = nullptr);
   // The better way of late, as comparisons have it.
   Store way() const { return way_; }
   Store wayOf(std::size_t bytes) const;  // that a copy takes

@@ -13,7 +13,7 @@
 
 namespace papilio::engine {
 
-enum class Way : std::uint8_t { connection, lane };
+enum class Way : std::uint8_t { connection, transport };
 
 class FrameOrder {
  public:

@@ -157,7 +157,7 @@ void GroupTable::removeGroup(GroupId id) {
     std::lock_guard lock(ids_mutex_);
     group_ids_.erase(id);
   }
-  it->second.shared->endHuddles();
+  it->second.shared->endFastPath();
   {
     std::lock_guard lock(it->second.shared->mutex);
     it->second.shared->left = true;
@@ -193,7 +193,7 @@ void GroupTable::leave(GroupId id, bool for_next_view) {
   ContributorSet others;
   for (PeerLink& peer : peers_) {
     const auto rank = group.rankOf(peer.id);
-    const bool there = rank && peer.state == PeerLink::State::up && peer.lane_open;
+    const bool there = rank && peer.state == PeerLink::State::up && peer.transport_open;
     if (!there || group.machine().members().gone(*rank)) continue;
     if (peer.mute != Time{} && peer.mute > peer.last_seen) continue;
     others.insert(*rank);
@@ -217,7 +217,7 @@ bool GroupTable::advanceLeaving(GroupId id) {
   for (PeerLink& peer : peers_) {
     const auto rank = group.rankOf(peer.id);
     if (!rank || !entry.leaving->waitsFor(*rank)) continue;
-    if (peer.state != PeerLink::State::up || !peer.lane_open) {
+    if (peer.state != PeerLink::State::up || !peer.transport_open) {
       entry.leaving->onReleased(*rank);
       continue;
     }
@@ -228,7 +228,7 @@ bool GroupTable::advanceLeaving(GroupId id) {
     if (step == fault::Departure::Step::say_leave) sayLeave(peer, id, entry.for_next_view);
     if (!entry.leaving->waitsFor(*rank)) {
       peer.mute = now;
-    } else if (now >= peer.pinged + LaneLog::kStall) {
+    } else if (now >= peer.pinged + TransportLog::kStall) {
       peer.pinged = now;
       peers_.ping(peer.id);
     }
@@ -252,7 +252,8 @@ void GroupTable::hurryLeaving(GroupId id) {
 
 void GroupTable::sayLeave(PeerLink& peer, GroupId id, bool for_next_view) {
   const Rank me = group(id)->config().rank;
-  peers_.sendControl(peer.id, ControlMessage{id, msg::Leave{me, for_next_view, peer.lane.given()}});
+  peers_.sendControl(peer.id,
+                     ControlMessage{id, msg::Leave{me, for_next_view, peer.transport_log.given()}});
 }
 
 void GroupTable::sayLeave(GroupId id) {
@@ -272,7 +273,7 @@ void GroupTable::onLeave(PeerLink& peer, GroupId id, const msg::Leave& leave) {
 
 // Those whose data is here by now.
 void GroupTable::hearLeaves(PeerLink& peer) {
-  while (const auto due = peer.leaves.takeDue(peer.lane.messages())) {
+  while (const auto due = peer.leaves.takeDue(peer.transport_log.messages())) {
     hearLeave(peer, due->first, due->second);
   }
   if (peer.said_goodbye && peer.leaves.empty()) {

@@ -15,8 +15,8 @@
 #include "engine/group/runtime.hpp"
 #include "engine/peers/frame_order.hpp"
 #include "engine/peers/goodput.hpp"
-#include "engine/peers/lane_log.hpp"
 #include "engine/peers/pending_sockets.hpp"
+#include "engine/peers/transport_log.hpp"
 #include "engine/transport.hpp"
 #include "fault/membership/departure.hpp"
 #include "fault/report.hpp"
@@ -43,7 +43,7 @@ struct PeerLink {
 
   void markDown(Reason reason, const std::string& detail) {
     state = State::down;
-    lane_open = false;
+    transport_open = false;
     down_reason = reason;
     down_detail = detail;
     leaves.clear();
@@ -56,7 +56,7 @@ struct PeerLink {
   bool said_goodbye = false;
   bool linked = false;     // its data goes over EngineContext::links
   bool forgotten = false;  // by the control plane
-  bool lane_open = false;
+  bool transport_open = false;
   bool dirty = false;    // a group may have something to send
   bool starved = false;  // waits for staging memory
   bool ahead = false;    // a group has something to send when the engine is idle
@@ -68,7 +68,7 @@ struct PeerLink {
   Time pinged{};
   Goodput goodput;
   FrameOrder frames;
-  LaneLog lane;
+  TransportLog transport_log;
   PendingSockets sockets;
   std::uint64_t got = 0;      // of our messages, by its newest ping
   fault::EarlyLeaves leaves;  // that its data has not caught up with

@@ -27,7 +27,7 @@ PeerId PeerTable::peerFor(const std::string& record) {
   peer.record = record;
   try {
     context_.control->connect(peer.id, record, kConnectLimit);
-    LinkLane* links = context_.control->links();
+    LinkTransport* links = context_.control->links();
     peer.linked = links != nullptr && links->carries(peer.id);
     if (peer.linked) context_.links = links;
   } catch (const std::exception& error) {
@@ -76,10 +76,10 @@ void PeerTable::sendControl(PeerId to, const ControlMessage& message) {
   PeerLink& peer = (*this)[to];
   const auto bytes = encode(message);
   const bool urgent = !saysWhoCame(message.body);
-  if (peer.lane_open &&
-      context_.transport->sendFrame(to, peer.frames.frame(bytes, Way::lane), urgent)) {
+  if (peer.transport_open &&
+      context_.transport->sendFrame(to, peer.frames.frame(bytes, Way::transport), urgent)) {
     context_.count("control.frames_by_lane");
-    peer.frames.onSent(Way::lane);
+    peer.frames.onSent(Way::transport);
   } else if (context_.control->send(to, peer.frames.frame(bytes, Way::connection))) {
     context_.count("control.frames_by_connection");
     peer.frames.onSent(Way::connection);
@@ -88,7 +88,8 @@ void PeerTable::sendControl(PeerId to, const ControlMessage& message) {
 
 void PeerTable::ping(PeerId to) {
   if (to == kNoPeer) return;
-  context_.control->ping(to, {(*this)[to].lane.messages(), context_.clock.now() - context_.moved});
+  context_.control->ping(
+      to, {(*this)[to].transport_log.messages(), context_.clock.now() - context_.moved});
 }
 
 void PeerTable::openSocket(PeerId to, std::uint64_t key, std::promise<Descriptor> promise) {
@@ -110,21 +111,21 @@ std::vector<PeerInfo> PeerTable::peersOf(const GroupRuntime& group) const {
     info.norm = group.norms().of(Rank{r});
     if (Rank{r} == group.config().rank) {
       info.incarnation = context_.incarnation;
-      info.lane = "self";
+      info.transport = "self";
       info.lag = members.at(Rank{r}).lag;
       out.push_back(std::move(info));
       continue;
     }
     if (group.peerOf(Rank{r}) == kNoPeer) {
-      info.lane = "none";
+      info.transport = "none";
       info.last_seen = -1.0;
       out.push_back(std::move(info));
       continue;
     }
     const PeerLink& peer = (*this)[group.peerOf(Rank{r})];
     info.incarnation = peer.hello.incarnation;
-    info.lane = peer.lane_open ? context_.transport->laneName(peer.id) : "none";
-    if (peer.lane_open && peer.linked) info.lane = context_.links->name(peer.id);
+    info.transport = peer.transport_open ? context_.transport->transportName(peer.id) : "none";
+    if (peer.transport_open && peer.linked) info.transport = context_.links->name(peer.id);
     info.address = peer.hello.address;
     info.rtt = toSeconds(peer.rtt.least());
     info.goodput = peer.goodput.bytesPerSecond();

@@ -29,7 +29,7 @@ void Receiver::onMessage(PeerId from, std::span<const std::byte> bytes,
 GroupRuntime* Receiver::addressee(PeerLink& peer, std::span<const std::byte> bytes,
                                   std::size_t payload_bytes, DataHeader& header) {
   peer.last_seen = context_.clock.now();
-  peer.lane.onReceived();
+  peer.transport_log.onReceived();
   context_.moved = context_.clock.now();
   context_.count("bytes.received", static_cast<double>(payload_bytes));
   const auto reject = [this](const char* why) -> GroupRuntime* {
@@ -59,7 +59,7 @@ void Receiver::onPeerUp(PeerId id, const PeerHello& hello) {
   peer.state = PeerLink::State::up;
   peer.hello = hello;
   peer.last_seen = context_.clock.now();
-  peer.lane_open = true;
+  peer.transport_open = true;
   if (!peer.linked) context_.transport->connect(id, hello.process, hello.data_address);
   groups_.onPeerUp(peer);
   for (const std::uint64_t key : peer.sockets.requestedKeys())
@@ -104,20 +104,20 @@ void Receiver::checkWay(const PeerLink& peer) {
 
 void Receiver::onPeerError(PeerId id, const std::string& why) {
   PeerLink& peer = peers_[id];
-  peer.lane_open = false;
+  peer.transport_open = false;
   if (peer.state != PeerLink::State::up) return;
-  onLaneBroke(id, why);
+  onTransportBroke(id, why);
 }
 
 // The control lane usually knows the reason a moment later. On a busy machine the end of the
 // process may be there to be seen for longer than that before anybody looks. After a goodbye a
 // lane that has ended brings nothing more.
-void Receiver::onLaneBroke(PeerId id, const std::string& why) {
+void Receiver::onTransportBroke(PeerId id, const std::string& why) {
   context_.after(GroupTable::kLinger, [this, id, why] {
     PeerLink& peer = peers_[id];
     if (peer.state != PeerLink::State::up) return;
     if (peer.said_goodbye) return groups_.endInGoodOrder(id);
-    if (context_.control->endUnheard(id)) return onLaneBroke(id, why);
+    if (context_.control->endUnheard(id)) return onTransportBroke(id, why);
     groups_.onLost(peer, Reason::unreachable, "its data connection failed: " + why);
   });
 }
@@ -131,8 +131,8 @@ void Receiver::onFrame(PeerId from, std::span<const std::byte> frame) {
   takeFrame(peers_[from], frame, Way::connection);
 }
 
-void Receiver::onLaneFrame(PeerId from, std::span<const std::byte> frame) {
-  takeFrame(peers_[from], frame, Way::lane);
+void Receiver::onTransportFrame(PeerId from, std::span<const std::byte> frame) {
+  takeFrame(peers_[from], frame, Way::transport);
 }
 
 void Receiver::takeFrame(PeerLink& peer, std::span<const std::byte> frame, Way way) {
@@ -151,15 +151,15 @@ void Receiver::takeFrame(PeerLink& peer, std::span<const std::byte> frame, Way w
 // The peer may be about to call this rank late, while its data lies in a connection that stands
 // still. It goes another way. Not as long as either of the two moves anything else: then its link
 // is a slow one that others use as well, and repeats would only make it slower.
-void Receiver::onPing(PeerId id, const LaneNote& theirs) {
+void Receiver::onPing(PeerId id, const TransportNote& theirs) {
   PeerLink& peer = peers_[id];
   peer.last_seen = context_.clock.now();
   peer.got = theirs.messages;
   if (peer.linked) return;  // a link replaces a stalled connection itself
-  if (!peer.lane_open || context_.clock.now() - context_.moved < LaneLog::kStall) return;
-  const auto lacking = peer.lane.lacking(context_.clock.now(), theirs);
+  if (!peer.transport_open || context_.clock.now() - context_.moved < TransportLog::kStall) return;
+  const auto lacking = peer.transport_log.lacking(context_.clock.now(), theirs);
   if (lacking.empty() || !context_.transport->detour(id)) return;
-  peer.lane.onDetoured(theirs);
+  peer.transport_log.onDetoured(theirs);
   context_.count("lane_detours");
   const std::string who =
       peer.groups.empty() ? "" : "rank " + std::to_string(peer.groups.front().second.value) + ", ";
@@ -195,10 +195,10 @@ BlockRef Receiver::borrow(std::span<const std::byte> payload) {
 }
 
 // Each of them every second; at once when something is waited for and nothing comes: it may lie in
-// a connection that stands still, and the ping tells its sender (lane_log.hpp).
+// a connection that stands still, and the ping tells its sender (transport_log.hpp).
 void Receiver::pingPeers(Time now, bool quiet) {
-  const bool misses = !quiet && now - context_.moved >= LaneLog::kStall;
-  next_ping_ = (quiet || misses ? now : context_.moved) + LaneLog::kStall;
+  const bool misses = !quiet && now - context_.moved >= TransportLog::kStall;
+  next_ping_ = (quiet || misses ? now : context_.moved) + TransportLog::kStall;
   for (PeerLink& peer : peers_) {
     peer.sockets.dropExpired(now);
     if (peer.linked && peer.state == PeerLink::State::connecting) checkWay(peer);

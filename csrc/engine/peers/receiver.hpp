@@ -27,7 +27,7 @@ class Receiver final : public TransportObserver, public ControlObserver {
                  std::span<const std::byte> payload) override;
   GroupRuntime* addressee(PeerLink& peer, std::span<const std::byte> bytes,
                           std::size_t payload_bytes, DataHeader& header);
-  void onLaneFrame(PeerId from, std::span<const std::byte> frame) override;
+  void onTransportFrame(PeerId from, std::span<const std::byte> frame) override;
   void onSendQueued(SendToken token) override { sends_.onSendQueued(token); }
   void onSendDone(SendToken token, bool delivered) override { sends_.onSendDone(token, delivered); }
   void onPeerError(PeerId peer, const std::string& why) override;
@@ -38,7 +38,7 @@ class Receiver final : public TransportObserver, public ControlObserver {
   void onPeerUp(PeerId peer, const PeerHello& hello) override;
   void onPeerDown(PeerId peer, DownCause cause, const std::string& detail) override;
   void onFrame(PeerId peer, std::span<const std::byte> frame) override;
-  void onPing(PeerId peer, const LaneNote& theirs) override;
+  void onPing(PeerId peer, const TransportNote& theirs) override;
   void onPong(PeerId peer, Duration rtt) override;
   void onStreamWanted(PeerId peer) override {
     context_.control->openStream(peer, kTransportStream);
@@ -52,7 +52,7 @@ class Receiver final : public TransportObserver, public ControlObserver {
     onMessage(from, header, payload);
   }
   void onLinkRoom(PeerId peer) override { sends_.schedule(peer); }
-  void onLaneBroke(PeerId id, const std::string& why);
+  void onTransportBroke(PeerId id, const std::string& why);
   void takeFrame(PeerLink& peer, std::span<const std::byte> frame, Way way);
   void checkWay(const PeerLink& peer);
 

@@ -5,7 +5,7 @@ namespace papilio::engine {
 void SendScheduler::schedule(PeerId to) {
   if (to == kNoPeer) return;
   PeerLink& peer = peers_[to];
-  if (peer.dirty || peer.starved || !peer.lane_open) return;
+  if (peer.dirty || peer.starved || !peer.transport_open) return;
   peer.dirty = true;
   dirty_.push_back(to);
 }
@@ -37,12 +37,12 @@ std::uint64_t SendScheduler::windowOf(const PeerLink& peer) const {
 
 void SendScheduler::pump(PeerLink& peer, bool idle) {
   if (peer.linked) {
-    while (peer.lane_open && context_.links->hasRoom(peer.id) && sendOne(peer, true)) {
+    while (peer.transport_open && context_.links->hasRoom(peer.id) && sendOne(peer, true)) {
     }
     return;
   }
-  const std::uint64_t window = peer.lane_open ? windowOf(peer) : 0;
-  while (peer.lane_open && peer.in_flight < kWindowMessages && peer.in_flight_bytes < window) {
+  const std::uint64_t window = peer.transport_open ? windowOf(peer) : 0;
+  while (peer.transport_open && peer.in_flight < kWindowMessages && peer.in_flight_bytes < window) {
     if (!sendOne(peer, std::exchange(idle, false))) return;
   }
 }
@@ -83,7 +83,7 @@ void SendScheduler::dispatch(PeerLink& peer, Outgoing message) {
   ++peer.in_flight;
   peer.in_flight_bytes += bytes;
   context_.count("bytes.sent", static_cast<double>(bytes));
-  peer.lane.onSent(context_.clock.now(), slot.message.header);
+  peer.transport_log.onSent(context_.clock.now(), slot.message.header);
   const auto header = slot.message.header.view();
   const auto payload = bytes != 0 ? slot.message.payload.view() : std::span<const std::byte>{};
   if (peer.linked) {
@@ -95,7 +95,7 @@ void SendScheduler::dispatch(PeerLink& peer, Outgoing message) {
   // Refused: the lane is broken and says so by onPeerError.
   --peer.in_flight;
   peer.in_flight_bytes -= bytes;
-  peer.lane_open = false;
+  peer.transport_open = false;
   slot.message.payload = {};
   free_slots_.push_back(token);
 }

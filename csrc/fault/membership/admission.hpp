@@ -1,5 +1,5 @@
 // How a rank outside the view gets in. Pure: observations and time in, the next action out. The
-// members' side of the decision is fault/membership/ballot.hpp.
+// members' side of the decision is fault/membership/view_change.hpp.
 #pragma once
 
 #include <cstdint>

@@ -59,7 +59,7 @@ bool AllreduceDispatcher::votes(const RoundShape& shape, const ActiveGroup& acti
   // The dispatcher has just asked so for profilers; at::hasCallbacks() takes a lock of the process.
   if (at::getStepCallbacksUnlessEmpty(at::RecordScope::USER_SCOPE)) return {};
   if (!submitter_.ledger()->indifferent() || !submitter_.deviceIdle()) return {};
-  if (policy_.ofParts()) noteOwnPart();
+  if (policy_.isSharded()) noteOwnShard();
   sum.tensor = static_cast<std::byte*>(tensor.data_ptr());
   sum.expendable = policy_.expendable();
   tried.active->group->attempt(sum);

@@ -77,10 +77,10 @@ bool FaultPolicy::goesOn() const {
 }
 
 // A program that has said attach(), tolerant() or "bounded" has said that it holds replicas.
-bool FaultPolicy::ofParts() const {
+bool FaultPolicy::isSharded() const {
   const bool replicas =
       holds_replicas_ || modeOverride() >= ModeOverride::tolerant || mode_ == fault::Mode::bounded;
-  return !replicas && (inFunctionalCollective() || describesParts(backend_.getGroupDesc()));
+  return !replicas && (inFunctionalCollective() || describesSharding(backend_.getGroupDesc()));
 }
 
 }  // namespace papilio::pg

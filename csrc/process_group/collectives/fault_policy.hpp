@@ -6,7 +6,7 @@
 
 #include <atomic>
 
-#include "process_group/collectives/parts.hpp"
+#include "process_group/collectives/sharding.hpp"
 #include "process_group/collectives/substitution.hpp"
 #include "process_group/membership/group_membership.hpp"
 
@@ -46,15 +46,15 @@ class FaultPolicy {
   void reserveFor(pthread_t thread) { reserved_for_ = thread; }
   void requireUnreserved(const char* op) const;
 
-  bool goesOn() const;   // without a rank: by the mode of this call
-  bool ofParts() const;  // this call
+  bool goesOn() const;     // without a rank: by the mode of this call
+  bool isSharded() const;  // this call
   bool tolerant(const RoundShape& shape) const;
   bool agrees(const RoundShape& shape) const;  // all get the same, whoever fails
   // Whether the job can finish if this rank never returns.
-  bool expendable() const { return !one_ends_all_ && !hasOwnPart(); }
+  bool expendable() const { return !one_ends_all_ && !hasOwnShard(); }
 
   // Both watch the collectives in program order.
-  PartsSeen& partsSeen() { return parts_seen_; }
+  ShardingSeen& shardingSeen() { return sharding_seen_; }
   ScatteredWork& scattered() { return scattered_; }
 
  private:
@@ -66,7 +66,7 @@ class FaultPolicy {
   std::atomic<bool> counts_alone_{false};
   std::atomic<bool> holds_replicas_{false};
   std::atomic<pthread_t> reserved_for_{0};
-  PartsSeen parts_seen_;
+  ShardingSeen sharding_seen_;
   ScatteredWork scattered_;
 };
 

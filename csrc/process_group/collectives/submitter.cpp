@@ -86,8 +86,8 @@ WorkPtr Submitter::submitAny(Issue issue, bool message, Make make, Fits fits) {
       std::move(issue.staged));
   const bool queued = on_device || issue.gpu_call || (queue && !queue->idle());
   const bool may_return = !message && policy_.trainsAlone() && !issue.exact;
-  const bool parts = !message && issue.type != c10d::OpType::BARRIER && policy_.ofParts();
-  if (parts) noteOwnPart();
+  const bool parts = !message && issue.type != c10d::OpType::BARRIER && policy_.isSharded();
+  if (parts) noteOwnShard();
   const bool expendable = policy_.expendable();
   auto start = [work, group = active->group, parts, expendable, watched = std::move(watched),
                 substitutions = substitutions_, watch = std::move(issue.watch),
@@ -165,7 +165,7 @@ WorkPtr Submitter::submit(Issue issue, const RoundShape& shape, MakeAgreed agree
                           MakeStrict make) {
   const bool internal = modeOverride() == ModeOverride::internal;
   const auto made_for = members_.active(issue.op)->ring;
-  const bool parts = !internal && policy_.partsSeen().note(shape, made_for.size);
+  const bool parts = !internal && policy_.shardingSeen().note(shape, made_for.size);
   issue.exact = policy_.scattered().note(internal ? OpKind::barrier : shape.kind);
   if (parts || issue.exact || !policy_.agrees(shape))
     return submit(std::move(issue), std::move(make));

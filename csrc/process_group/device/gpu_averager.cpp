@@ -280,13 +280,13 @@ std::optional<engine::Completion> GpuAverager::closeBatch(const Turn& turn) {
   stages_next_ = stages_next_ || steadyNow() - began > config_.options.patience;
   if (ballot.confirms != 0 && !stages_next_) offer(turn, ballot);
 
-  fault::AttemptVerdict verdict;
+  fault::AttemptDecision decision;
   const bool drops_nonfinite = config_.options.nonfinite == fault::NonFinite::drop;
   const fault::Votes votes = ballots.exchange(
       ballot,
       [&](const fault::Votes& cast, fault::Report& report, std::vector<fault::Report>& further) {
-        verdict = fault::judgeAttempt(cast, plan, drops_nonfinite);
-        if (!verdict.accepted) return;
+        decision = fault::judgeAttempt(cast, plan, drops_nonfinite);
+        if (!decision.accepted) return;
         for (const auto& call : calls | std::views::drop(1)) {
           further.push_back(reportOf(report, call->shape, plan));
         }
@@ -294,11 +294,11 @@ std::optional<engine::Completion> GpuAverager::closeBatch(const Turn& turn) {
       });
   if (ballot.confirms != 0) ballots.abortIfUnsure();
   if (!votes.empty()) updateLive(votes, ballots.group());
-  if (!verdict.accepted) {
+  if (!decision.accepted) {
     const fault::GpuRoute route = plan.route;
     // If all ranks are well, the next batch soon ends, and the connections then need no restart.
     discardBatches(ballots, !fault::allConfirm(votes, plan.members()));
-    onRejected(route, verdict);
+    onRejected(route, decision);
     return std::nullopt;
   }
   batch.deliver();
@@ -316,11 +316,11 @@ void GpuAverager::discardBatches(const Ballots& ballots, bool cancels) {
   batches_.clear();
 }
 
-void GpuAverager::onRejected(fault::GpuRoute route, const fault::AttemptVerdict& verdict) {
+void GpuAverager::onRejected(fault::GpuRoute route, const fault::AttemptDecision& decision) {
   ++gpuCounters().repeated;
-  if (verdict.route_is_corrupt || !verdict.nccl_is_corrupt.empty()) ++gpuCounters().corrupt;
-  if (verdict.route_is_corrupt) network_.onCorrupt(route);
-  if (verdict.nccl_is_corrupt.contains(me_))
+  if (decision.route_is_corrupt || !decision.nccl_is_corrupt.empty()) ++gpuCounters().corrupt;
+  if (decision.route_is_corrupt) network_.onCorrupt(route);
+  if (decision.nccl_is_corrupt.contains(me_))
     host_->fail("a checksum has shown a wrong result", false);
 }
 

@@ -73,7 +73,7 @@ class GpuAverager {
   void openBatches(const Turn& turn, const fault::AttemptPlan& plan);
   std::optional<engine::Completion> closeBatch(const Turn& turn);
   void discardBatches(const Ballots& ballots, bool cancels);
-  void onRejected(fault::GpuRoute route, const fault::AttemptVerdict& verdict);
+  void onRejected(fault::GpuRoute route, const fault::AttemptDecision& decision);
   void updateLive(const fault::Votes& votes, engine::Group& group);
   void sayIfShared(const fault::Votes& votes) const;
   std::uint32_t size() const { return static_cast<std::uint32_t>(config_.rules.hosts.of.size()); }

@@ -64,7 +64,7 @@ void chooseGpuPath(const Process& process, const GroupSpec& spec, const engine::
       previous != nullptr ? previous->averager.get() : nullptr);
 }
 
-engine::GroupConfig configFor(Process& process, const GroupSpec& spec, const Meeting& met,
+engine::GroupConfig configFor(Process& process, const GroupSpec& spec, const Rendezvous& met,
                               Rank rank, Millis timeout) {
   engine::GroupConfig config;
   config.name = spec.name;
@@ -103,7 +103,7 @@ engine::GroupConfig configFor(Process& process, const GroupSpec& spec, const Mee
 }
 
 // A second level saves nothing if there is only one host, or if no host has two ranks.
-bool gainsFromHierarchy(const Meeting& met, Rank rank) {
+bool gainsFromHierarchy(const Rendezvous& met, Rank rank) {
   const auto hosts = hostsOf(met);
   const auto mine = hosts[rank.value];
   bool others = false;
@@ -118,7 +118,7 @@ bool gainsFromHierarchy(const Meeting& met, Rank rank) {
 
 }  // namespace
 
-ActiveGroup openGroup(Process& process, const GroupSpec& spec, const Meeting& met, Rank rank,
+ActiveGroup openGroup(Process& process, const GroupSpec& spec, const Rendezvous& met, Rank rank,
                       Millis timeout, const ActiveGroup* previous) {
   const Settings& settings = spec.settings;
   auto config = configFor(process, spec, met, rank, timeout);

@@ -44,7 +44,7 @@ struct ActiveGroup {
 };
 
 // The members need not be connected yet. `previous` may be null.
-ActiveGroup openGroup(Process& process, const GroupSpec& spec, const Meeting& met, Rank rank,
+ActiveGroup openGroup(Process& process, const GroupSpec& spec, const Rendezvous& met, Rank rank,
                       Millis timeout, const ActiveGroup* previous);
 
 }  // namespace papilio::pg

@@ -18,7 +18,7 @@ constexpr std::chrono::milliseconds kLeast{1};
 // How often a wait for members asks who has ended.
 constexpr std::chrono::milliseconds kLookForDeaths{50};
 
-ContributorSet membersOf(const Meeting& view) {
+ContributorSet membersOf(const Rendezvous& view) {
   return ContributorSet::firstN(static_cast<std::uint32_t>(view.records.size())) - view.absent;
 }
 
@@ -31,7 +31,7 @@ ContributorSet peersIn(engine::Group* group, std::initializer_list<fault::PeerSt
 }
 
 // Have most of those come that go on from the present view? Who is lost does not count.
-bool mostHaveCome(engine::Group& group, engine::Group* present, const Meeting& next) {
+bool mostHaveCome(engine::Group& group, engine::Group* present, const Rendezvous& next) {
   using enum fault::PeerState;
   const auto all =
       membersOf(next) - next.fresh - minersOf(next) - peersIn(present, {dead, suspect, left});
@@ -39,7 +39,7 @@ bool mostHaveCome(engine::Group& group, engine::Group* present, const Meeting& n
 }
 
 // The new view notices by itself which processes have ended or left.
-void evictAgain(engine::Group& group, engine::Group* present, const Meeting& next) {
+void evictAgain(engine::Group& group, engine::Group* present, const Rendezvous& next) {
   using enum fault::PeerState;
   const auto remaining = membersOf(next) - peersIn(present, {dead, suspect});
   const auto evicted =
@@ -110,7 +110,7 @@ fault::RoundError confirm(engine::Group& group, Ring ring, Clock::time_point unt
 
 }  // namespace
 
-void awaitView(engine::Group& group, engine::Group* present, const Meeting& next,
+void awaitView(engine::Group& group, engine::Group* present, const Rendezvous& next,
                Duration timeout) {
   const auto begin = Clock::now();
   while (!group.waitReady(kLookForDeaths).empty() && !mostHaveCome(group, present, next)) {
@@ -124,7 +124,7 @@ void awaitView(engine::Group& group, engine::Group* present, const Meeting& next
   over.wait();  // if it has failed, the next collective says why
 }
 
-fault::RoundError awaitAll(engine::Group& group, const Meeting& met, Ring ring,
+fault::RoundError awaitAll(engine::Group& group, const Rendezvous& met, Ring ring,
                            Clock::time_point until, Millis timeout) {
   fault::RoundError error;
   const auto missing = awaitMembers(group, until, error);
@@ -141,7 +141,7 @@ fault::RoundError awaitAll(engine::Group& group, const Meeting& met, Ring ring,
   return error ? error : confirm(group, ring, until);
 }
 
-std::string describeMissing(const Meeting& met, const std::map<Rank, std::string>& missing) {
+std::string describeMissing(const Rendezvous& met, const std::map<Rank, std::string>& missing) {
   std::string text;
   for (const auto& [peer, why] : missing) {
     text += (text.empty() ? "rank " : ", rank ") + std::to_string(peer.value) + " (" + why + ", " +

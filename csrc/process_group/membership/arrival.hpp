@@ -7,11 +7,12 @@ namespace papilio::pg {
 
 // Ends when all have come or the chair has put them out. Who has not come looks stopped to it, so a
 // rank that is early must not ask before most are there. `present`: null for a joiner.
-void awaitView(engine::Group& group, engine::Group* present, const Meeting& next, Duration timeout);
+void awaitView(engine::Group& group, engine::Group* present, const Rendezvous& next,
+               Duration timeout);
 // Requires every member, as torch's reconfigure() does. `timeout` appears in the error.
-fault::RoundError awaitAll(engine::Group& group, const Meeting& met, Ring ring,
+fault::RoundError awaitAll(engine::Group& group, const Rendezvous& met, Ring ring,
                            std::chrono::steady_clock::time_point until, Millis timeout);
 // Lists the missing ranks with their addresses, for an error message.
-std::string describeMissing(const Meeting& met, const std::map<Rank, std::string>& missing);
+std::string describeMissing(const Rendezvous& met, const std::map<Rank, std::string>& missing);
 
 }  // namespace papilio::pg

@@ -63,10 +63,10 @@ void GroupMembership::requireOwnProcess(const char* what) const {
                    "group of its own here");
 }
 
-bool GroupMembership::replace(const Meeting& met, Rank rank, Millis timeout, Previous previous,
+bool GroupMembership::replace(const Rendezvous& met, Rank rank, Millis timeout, Previous previous,
                               const Await& await) {
   const bool alone = met.view == ViewNumber{0};
-  Meeting opened = met;
+  Rendezvous opened = met;
   if (alone) {  // No other group ever has this identity.
     const auto own = hashCombine(hashBytes(process()->engine().localRecord()), identity_);
     opened.id = hashed(hashCombine(own, ++times_alone_));
@@ -126,7 +126,7 @@ void GroupMembership::startAt(c10d::Store& store, bool rejoin) {
   plan(Measure::if_unknown);
 }
 
-void GroupMembership::enter(const Meeting& met) {
+void GroupMembership::enter(const Rendezvous& met) {
   if (met.view == ViewNumber{0}) return beAlone(met);
   std::map<Rank, std::string> missing;
   const auto began = std::chrono::steady_clock::now();
@@ -143,7 +143,7 @@ void GroupMembership::enter(const Meeting& met) {
 
 void GroupMembership::plan(Measure measure) {
   const auto now = active("measuring links");
-  auto agreed = agreeOnPlan(*process(), *now, meeting(), measure, timeout());
+  auto agreed = agreeOnPlan(*process(), *now, rendezvous(), measure, timeout());
   std::lock_guard lock(state_mutex_);
   if (agreed) planned_ = std::move(agreed);
 }
@@ -153,7 +153,7 @@ std::optional<Planned> GroupMembership::planned() const {
   return planned_;
 }
 
-void GroupMembership::install(const Meeting& next) {
+void GroupMembership::install(const Rendezvous& next) {
   requireOwnProcess("a change of members");
   std::lock_guard one_at_a_time(change_mutex_);
   const auto present = standing() == Standing::alone ? nullptr : current();
@@ -168,7 +168,7 @@ void GroupMembership::install(const Meeting& next) {
   plan(Measure::never);  // a measurement would lengthen the step that also transfers the state
 }
 
-void GroupMembership::beAlone(Meeting met) {
+void GroupMembership::beAlone(Rendezvous met) {
   const auto [rank, size] = ring();
   met.view = ViewNumber{0};
   met.fresh = met.returned = {};
@@ -179,11 +179,11 @@ void GroupMembership::beAlone(Meeting met) {
 
 void GroupMembership::withdraw() {
   std::lock_guard one_at_a_time(change_mutex_);
-  beAlone(meeting());
+  beAlone(rendezvous());
   ++generation_;
 }
 
-fault::RoundError GroupMembership::reconfigure(std::int64_t uuid, const Meeting& met, Rank rank,
+fault::RoundError GroupMembership::reconfigure(std::int64_t uuid, const Rendezvous& met, Rank rank,
                                                Millis timeout) {
   std::lock_guard one_at_a_time(change_mutex_);
   TORCH_CHECK_WITH(DistBackendError, !used_uuids_.contains(uuid), "papilio: reconfigure uuid ",
@@ -199,9 +199,9 @@ fault::RoundError GroupMembership::reconfigure(std::int64_t uuid, const Meeting&
   return error;
 }
 
-Meeting GroupMembership::following(const NextView& next) const {
+Rendezvous GroupMembership::following(const NextView& next) const {
   std::lock_guard lock(state_mutex_);
-  Meeting out = met_;
+  Rendezvous out = met_;
   out.view = ViewNumber{met_.view.value + 1};
   out.boundaries = next.step;
   out.absent = ContributorSet::firstN(ring_.size) - next.members;
@@ -222,11 +222,11 @@ Meeting GroupMembership::following(const NextView& next) const {
 // The members know each other's addresses from this group, so they agree on the new group's
 // identity by computing it: from this group's, the name, the ranks, and how often that was asked
 // for before.
-Meeting GroupMembership::derive(const std::string& key, const std::vector<int>& ranks) {
+Rendezvous GroupMembership::derive(const std::string& key, const std::vector<int>& ranks) {
   std::lock_guard lock(state_mutex_);
   TORCH_CHECK_WITH(DistBackendError, process_ != nullptr && active_ != nullptr, "papilio: group ",
                    spec_.name, " has no members to form a new group from");
-  Meeting met;
+  Rendezvous met;
   met.id = GroupId{static_cast<std::uint32_t>(
       hashCombine(hashCombine(met_.id.value, hashBytes(key)), ++derived_[key]))};
   for (const int member : ranks) met.records.push_back(met_.records[member]);
@@ -294,7 +294,7 @@ std::string GroupMembership::label() const {
   return c10::str("[rank ", rank, "/", size, " ", spec_.name, "]");
 }
 
-Meeting GroupMembership::meeting() const {
+Rendezvous GroupMembership::rendezvous() const {
   std::lock_guard lock(state_mutex_);
   return met_;
 }
@@ -326,18 +326,18 @@ void GroupMembership::keepStore(c10::intrusive_ptr<c10d::Store> store) {
   store_ = std::move(store);
 }
 
-std::optional<GroupMembership::Glance> GroupMembership::glance() const {
+std::optional<GroupMembership::Snapshot> GroupMembership::snapshot() const {
   if (forked()) return std::nullopt;
   std::lock_guard lock(state_mutex_);
   if (!process_) return std::nullopt;
   engine::StatsMap stats = process_->engine().stats();
   gpuCounters().addTo(stats);
-  return Glance{spec_.name,
-                static_cast<int>(ring_.rank),
-                static_cast<int>(ring_.size),
-                active_ ? active_->group : nullptr,
-                std::move(stats),
-                spec_.settings.group.mode};
+  return Snapshot{spec_.name,
+                  static_cast<int>(ring_.rank),
+                  static_cast<int>(ring_.size),
+                  active_ ? active_->group : nullptr,
+                  std::move(stats),
+                  spec_.settings.group.mode};
 }
 
 }  // namespace papilio::pg

@@ -40,25 +40,26 @@ class GroupMembership {
   // The first members. Both throw DistBackendError, which names the ranks that are missing.
   // With `rejoin`, the rank may replace a process that died, and is then alone until install().
   void startAt(c10d::Store& store, bool rejoin);
-  void enter(const Meeting& met);  // in view 0, the rank is alone
+  void enter(const Rendezvous& met);  // in view 0, the rank is alone
 
   // A collective that renews the plan of a group on the internet. Other groups do nothing.
   void plan(Measure measure);
   std::optional<Planned> planned() const;
 
   // Changes to the next view. It starts without members that arrive a patience later than most.
-  void install(const Meeting& next);
+  void install(const Rendezvous& next);
   // Leaves the group and is alone; to come back as a joiner.
   void withdraw();
   // After an error the group has no members. If the call throws, nothing has changed.
-  fault::RoundError reconfigure(std::int64_t uuid, const Meeting& met, Rank rank, Millis timeout);
+  fault::RoundError reconfigure(std::int64_t uuid, const Rendezvous& met, Rank rank,
+                                Millis timeout);
   // Counts these changes. Rounds are numbered from 1 after each.
   std::uint64_t generation() const { return generation_; }
 
   // The membership that a decision leads to; the same on all members.
-  Meeting following(const NextView& next) const;
+  Rendezvous following(const NextView& next) const;
   // The members of a new group that is made of `ranks`. `key` names the request.
-  Meeting derive(const std::string& key, const std::vector<int>& ranks);
+  Rendezvous derive(const std::string& key, const std::vector<int>& ranks);
 
   void abort();
   // Leaves the group. The caller gets the process, whose last reference stops the engine.
@@ -74,7 +75,7 @@ class GroupMembership {
   std::shared_ptr<engine::Group> group() const;
   std::shared_ptr<Process> process() const;  // throws after shutdown()
   Ring ring() const;
-  Meeting meeting() const;
+  Rendezvous rendezvous() const;
   bool isShutDown() const;
   // Connects to processes; see engine::Engine::reachable().
   std::pair<std::size_t, std::size_t> meetMembers(const std::vector<std::string>& records);
@@ -84,7 +85,7 @@ class GroupMembership {
 
   // A group of this process that is open, for onlookers; any thread. Before its first
   // reconfigure() it has no `group`.
-  struct Glance {
+  struct Snapshot {
     std::string name;
     int rank = 0;
     int size = 0;
@@ -92,7 +93,7 @@ class GroupMembership {
     engine::StatsMap engine;
     fault::Mode mode = fault::Mode::consistent;
   };
-  std::optional<Glance> glance() const;  // empty after shutdown() and in a forked child
+  std::optional<Snapshot> snapshot() const;  // empty after shutdown() and in a forked child
 
  private:
   // A view keeps the previous group until the new one has started, because other members may still
@@ -100,9 +101,9 @@ class GroupMembership {
   enum class Previous : std::uint8_t { retire, leave };
   // Waits for the members of a new group. It returns false or throws if the group does not start.
   using Await = std::function<bool(const ActiveGroup&)>;
-  bool replace(const Meeting& met, Rank rank, Millis timeout, Previous previous,
+  bool replace(const Rendezvous& met, Rank rank, Millis timeout, Previous previous,
                const Await& await);
-  void beAlone(Meeting met);
+  void beAlone(Rendezvous met);
   std::string label() const;
 
   const GroupSpec spec_;
@@ -125,7 +126,7 @@ class GroupMembership {
   std::shared_ptr<const ActiveGroup> active_;
   std::shared_ptr<engine::Group> forming_;  // of a change under way, so that abort() reaches it
   Ring ring_;
-  Meeting met_;
+  Rendezvous met_;
   std::optional<Planned> planned_;
   const char* no_group_ = "it has no members yet; call reconfigure() first";  // why active_ is null
   std::map<std::string, std::uint64_t> derived_;  // groups made of this one, by name and ranks

@@ -59,12 +59,13 @@ std::string handleOf(std::uint64_t backend_number, const std::string& record) {
   return std::string(kHandlePrefix) + std::to_string(backend_number) + ":" + record;
 }
 
-std::pair<Meeting, Rank> membersOf(const c10d::ReconfigureOptions& opts, const std::string& own) {
+std::pair<Rendezvous, Rank> membersOf(const c10d::ReconfigureOptions& opts,
+                                      const std::string& own) {
   const auto handles = orderedHandles(opts);
   const auto mine = std::find(handles.texts.begin(), handles.texts.end(), own);
   TORCH_CHECK_VALUE(mine != handles.texts.end(), "papilio: this rank's handle is not among the ",
                     handles.texts.size(), " handles; only members may call reconfigure()");
-  return {Meeting{identityOf(opts.uuid, handles), handles.records},
+  return {Rendezvous{identityOf(opts.uuid, handles), handles.records},
           Rank{static_cast<std::uint32_t>(mine - handles.texts.begin())}};
 }
 

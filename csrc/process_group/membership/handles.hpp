@@ -10,7 +10,7 @@ namespace papilio::pg {
 #ifdef C10D_BACKEND_HAS_RECONFIGURE
 std::string handleOf(std::uint64_t backend_number, const std::string& record);
 // Returns the members and the rank of `own`. Throws ValueError for invalid handles.
-std::pair<Meeting, Rank> membersOf(const c10d::ReconfigureOptions& opts, const std::string& own);
+std::pair<Rendezvous, Rank> membersOf(const c10d::ReconfigureOptions& opts, const std::string& own);
 #endif
 
 }  // namespace papilio::pg

@@ -20,7 +20,7 @@ double atMost(double value, double most) { return value > 0 ? std::min(value, mo
 
 class Planning {
  public:
-  Planning(Process& process, const ActiveGroup& active, const Meeting& met, Millis timeout)
+  Planning(Process& process, const ActiveGroup& active, const Rendezvous& met, Millis timeout)
       : process_(process), active_(active), met_(met), timeout_(timeout), rates_(active.ring.size) {
     minersOf(met).forEach([&](Rank rank) { rates_[rank.value].miner = true; });
   }
@@ -190,7 +190,7 @@ class Planning {
 
   Process& process_;
   const ActiveGroup& active_;
-  const Meeting& met_;
+  const Rendezvous& met_;
   const Millis timeout_;
   std::vector<MemberRate> rates_;
   std::vector<std::uint32_t> neighbours_;  // on other hosts, with a direct link
@@ -200,8 +200,8 @@ class Planning {
 
 }  // namespace
 
-std::optional<Planned> agreeOnPlan(Process& process, const ActiveGroup& active, const Meeting& met,
-                                   Measure measure, Millis timeout) {
+std::optional<Planned> agreeOnPlan(Process& process, const ActiveGroup& active,
+                                   const Rendezvous& met, Measure measure, Millis timeout) {
   if (!active.internet) return std::nullopt;
   return Planning(process, active, met, timeout).run(measure);
 }

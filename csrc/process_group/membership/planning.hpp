@@ -14,7 +14,7 @@ struct Planned {
 };
 
 // Returns nullopt if the group needs no plan, or if it has failed; its next collective says why.
-std::optional<Planned> agreeOnPlan(Process& process, const ActiveGroup& active, const Meeting& met,
-                                   Measure measure, Millis timeout);
+std::optional<Planned> agreeOnPlan(Process& process, const ActiveGroup& active,
+                                   const Rendezvous& met, Measure measure, Millis timeout);
 
 }  // namespace papilio::pg

@@ -28,7 +28,7 @@ std::map<Rank, std::string> refusedIn(std::map<Rank, std::string> missing) {
 
 }  // namespace
 
-Readiness::Readiness(c10d::Store& store, const JobSecret& secret, const Meeting& met,
+Readiness::Readiness(c10d::Store& store, const JobSecret& secret, const Rendezvous& met,
                      std::shared_ptr<engine::Group> group, Rank me, Millis limit)
     : store_(store),
       secret_(secret),

@@ -22,7 +22,7 @@ class Readiness {
  public:
   using Millis = std::chrono::milliseconds;
 
-  Readiness(c10d::Store& store, const JobSecret& secret, const Meeting& met,
+  Readiness(c10d::Store& store, const JobSecret& secret, const Rendezvous& met,
             std::shared_ptr<engine::Group> group, Rank me, Millis limit);
 
   // Throws c10::DistBackendError that names every pair of ranks that can not talk, the same on all
@@ -51,7 +51,7 @@ class Readiness {
 
   c10d::Store& store_;
   const JobSecret& secret_;
-  const Meeting& met_;
+  const Rendezvous& met_;
   std::shared_ptr<engine::Group> group_;
   Rank me_;
   const Clock::time_point began_ = Clock::now();

@@ -107,7 +107,7 @@ class Visit {
       : store_(store), secret_(secret), rank_(rank), mine_(std::move(mine)), limit_(limit) {}
 
   // Takes part in the next call. `last`: the newest one so far, `ended`: it has its list.
-  Meeting meet(std::int64_t last, bool ended) {
+  Rendezvous meet(std::int64_t last, bool ended) {
     const std::int64_t number =
         rank_ == 0 ? call() : answer(ended ? last + 1 : std::max<std::int64_t>(last, 1));
     try {
@@ -120,7 +120,7 @@ class Visit {
   }
 
   // Reads and authenticates the list of a call that has ended.
-  Meeting outcome(std::int64_t number) {
+  Rendezvous outcome(std::int64_t number) {
     const std::string list = store_.get_to_str(listOf(number));
     if (list.starts_with(kFailed)) {
       const auto why = secret_.verify(listOf(number), list.substr(kFailed.size()));
@@ -128,7 +128,7 @@ class Visit {
       C10_THROW_ERROR(DistBackendError, why.value_or("papilio: the start of rank 0 has failed") +
                                             (rank_ == 0 ? "" : " (reported by rank 0)"));
     }
-    Meeting out;
+    Rendezvous out;
     for (const Published& member : readList(secret_, number, list)) {
       requireAgreement(mine_, rank_, member, static_cast<int>(out.records.size()));
       out.records.push_back(member.record);
@@ -275,9 +275,9 @@ bool hasPredecessor(const JobSecret& secret, std::int64_t call, const std::strin
 
 bool allStartAnew() { return std::getenv("TORCHELASTIC_RUN_ID") != nullptr; }
 
-Meeting meet(c10d::Store& store, const JobSecret& secret, int rank, int size,
-             const std::string& record, const std::string& hierarchy, std::uint64_t group_number,
-             Millis limit, bool rejoin) {
+Rendezvous meet(c10d::Store& store, const JobSecret& secret, int rank, int size,
+                const std::string& record, const std::string& hierarchy, std::uint64_t group_number,
+                Millis limit, bool rejoin) {
   const Published mine{
       "papilio " PAPILIO_VERSION, size, group_number, hierarchy, secret.origin(), record};
   const std::int64_t call = store.add(kCalls, 0);
@@ -292,7 +292,7 @@ Meeting meet(c10d::Store& store, const JobSecret& secret, int rank, int size,
                    "same RANK");
   const bool joins = late && rejoin;
   Visit visit(store, secret, rank, mine, limit);
-  Meeting out = joins ? visit.outcome(call) : visit.meet(call, ended);
+  Rendezvous out = joins ? visit.outcome(call) : visit.meet(call, ended);
   if (joins) out.view = ViewNumber{0};
   TORCH_CHECK_WITH(DistBackendError, joins || out.records[rank] == record,
                    "papilio: two processes registered as rank ", rank,
@@ -301,7 +301,7 @@ Meeting meet(c10d::Store& store, const JobSecret& secret, int rank, int size,
   return out;
 }
 
-std::vector<std::uint32_t> hostsOf(const Meeting& met) {
+std::vector<std::uint32_t> hostsOf(const Rendezvous& met) {
   std::map<std::uint64_t, std::uint32_t> numbers;
   std::vector<std::uint32_t> out;
   for (std::uint32_t r = 0; r < met.records.size(); ++r) {
@@ -313,7 +313,7 @@ std::vector<std::uint32_t> hostsOf(const Meeting& met) {
   return out;
 }
 
-ContributorSet minersOf(const Meeting& met) {
+ContributorSet minersOf(const Rendezvous& met) {
   const auto members =
       ContributorSet::firstN(static_cast<std::uint32_t>(met.records.size())) - met.absent;
   ContributorSet miners;
@@ -323,7 +323,7 @@ ContributorSet minersOf(const Meeting& met) {
   return miners == members ? ContributorSet{} : miners;
 }
 
-bool onOneHost(const Meeting& met) {
+bool onOneHost(const Rendezvous& met) {
   std::optional<std::uint64_t> host;
   for (std::uint32_t r = 0; r < met.records.size(); ++r) {
     if (met.absent.contains(Rank{r})) continue;
@@ -334,7 +334,7 @@ bool onOneHost(const Meeting& met) {
   return true;
 }
 
-bool areNear(const Meeting& met) {
+bool areNear(const Rendezvous& met) {
   for (std::uint32_t r = 0; r < met.records.size(); ++r) {
     if (!met.absent.contains(Rank{r}) && control::keepsApart(met.records[r])) return false;
   }

@@ -14,7 +14,7 @@
 namespace papilio::pg {
 
 // Who is in a group, or in one view of it.
-struct Meeting {
+struct Rendezvous {
   GroupId id;
   std::vector<std::string> records;  // engine::GroupConfig::records
   std::string place{};               // names that the group's keys in the store begin with
@@ -30,18 +30,18 @@ struct Meeting {
 // Throws c10::DistBackendError that names the ranks that are missing or differ (Options.hierarchy
 // too). `rejoin`: if
 // another process has met the others as this rank already, take its place: view 0.
-Meeting meet(c10d::Store& store, const JobSecret& secret, int rank, int size,
-             const std::string& record, const std::string& hierarchy, std::uint64_t group_number,
-             std::chrono::milliseconds limit, bool rejoin);
+Rendezvous meet(c10d::Store& store, const JobSecret& secret, int rank, int size,
+                const std::string& record, const std::string& hierarchy, std::uint64_t group_number,
+                std::chrono::milliseconds limit, bool rejoin);
 
 // All that are there share a host. They all say the same.
-bool onOneHost(const Meeting& met);
+bool onOneHost(const Rendezvous& met);
 // And none of them has its data go over the network all the same.
-bool areNear(const Meeting& met);
+bool areNear(const Rendezvous& met);
 // A number per rank; equal ones share a host. Who is not there has one of its own.
-std::vector<std::uint32_t> hostsOf(const Meeting& met);
+std::vector<std::uint32_t> hostsOf(const Rendezvous& met);
 // A group that consists of miners has no roles.
-ContributorSet minersOf(const Meeting& met);
+ContributorSet minersOf(const Rendezvous& met);
 
 // torch's agents restart all ranks or none, and keep the store.
 bool allStartAnew();

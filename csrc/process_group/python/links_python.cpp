@@ -4,8 +4,8 @@
 
 #include "control/control_plane.hpp"
 #include "keys/convert.hpp"
-#include "process_group/lanes.hpp"
 #include "process_group/python/clients_python.hpp"
+#include "process_group/transports.hpp"
 
 namespace papilio::pg {
 
@@ -171,7 +171,8 @@ void bindLinks(
   bindNetwork(m);
   using Backend = BackendPapilio;
   const auto linked = [](Backend& b) {
-    return b.settings().transport == "tls" || control::linkUseOf(b.members().meeting().records).any;
+    return b.settings().transport == "tls" ||
+           control::linkUseOf(b.members().rendezvous().records).any;
   };
   backend.def_property_readonly("_linked", linked)
       .def("_network",

@@ -29,7 +29,7 @@ ContributorSet ranksOf(const py::handle& list, std::size_t size) {
   return out;
 }
 
-py::dict meetingDict(const Meeting& met) {
+py::dict rendezvousDict(const Rendezvous& met) {
   py::dict out;
   out["id"] = met.id.value;
   out["view"] = met.view.value;
@@ -42,8 +42,8 @@ py::dict meetingDict(const Meeting& met) {
   return out;
 }
 
-Meeting meetingOf(const py::dict& view, std::size_t size) {
-  Meeting out;
+Rendezvous rendezvousOf(const py::dict& view, std::size_t size) {
+  Rendezvous out;
   out.records = view["records"].cast<std::vector<std::string>>();
   if (out.records.size() != size) throw py::value_error("papilio: a view of another group");
   out.id = GroupId{view["id"].cast<std::uint32_t>()};
@@ -59,7 +59,7 @@ Meeting meetingOf(const py::dict& view, std::size_t size) {
 // (what, view or None, ranks that were not heard)
 py::tuple boundary(BackendPapilio& backend) {
   Boundary answer;
-  Meeting next;
+  Rendezvous next;
   {
     py::gil_scoped_release unlocked;
     answer = backend.boundary();
@@ -68,7 +68,7 @@ py::tuple boundary(BackendPapilio& backend) {
   using Kind = Boundary::Kind;
   switch (answer.kind) {
     case Kind::pass: return py::make_tuple("pass", py::none(), py::list());
-    case Kind::install: return py::make_tuple("install", meetingDict(next), py::list());
+    case Kind::install: return py::make_tuple("install", rendezvousDict(next), py::list());
     case Kind::expelled:
       return py::make_tuple("expelled", py::none(), numbers(answer.next.members));
     case Kind::undecided: return py::make_tuple("undecided", py::none(), numbers(answer.silent));
@@ -78,7 +78,7 @@ py::tuple boundary(BackendPapilio& backend) {
 }
 
 void install(BackendPapilio& backend, const py::dict& view) {
-  Meeting next = meetingOf(view, static_cast<std::size_t>(backend.getSize()));
+  Rendezvous next = rendezvousOf(view, static_cast<std::size_t>(backend.getSize()));
   if (next.view == ViewNumber{0}) throw py::value_error("papilio: view 0 cannot be installed");
   py::gil_scoped_release unlocked;
   backend.members().install(next);
@@ -96,14 +96,14 @@ void wantParties(BackendPapilio& backend,
 }
 
 void beginWith(BackendPapilio& backend, const py::dict& view) {
-  const Meeting first = meetingOf(view, static_cast<std::size_t>(backend.getSize()));
+  const Rendezvous first = rendezvousOf(view, static_cast<std::size_t>(backend.getSize()));
   py::gil_scoped_release unlocked;
   backend.members().enter(first);
 }
 
 c10::intrusive_ptr<BackendPapilio> subgroup(BackendPapilio& backend, const std::string& name,
                                             const py::dict& view, int rank) {
-  Meeting met = meetingOf(view, py::len(view["records"]));
+  Rendezvous met = rendezvousOf(view, py::len(view["records"]));
   py::gil_scoped_release unlocked;
   return backend.subgroup(name, met, rank);
 }
@@ -219,7 +219,7 @@ void bindMembership(
            [](Backend& b, const std::string& key, const std::string& entry) {
              return b.members().secret().verify(key, entry);
            })
-      .def("_membership", [](Backend& b) { return meetingDict(b.members().meeting()); })
+      .def("_membership", [](Backend& b) { return rendezvousDict(b.members().rendezvous()); })
       .def("_want", &wantParties, py::arg("parties"), Unlocked())
       .def(
           "_meet",
@@ -251,8 +251,8 @@ void bindMembership(
           "_excuse", [](Backend& b, double seconds) { b.group()->excuse(fromSeconds(seconds)); },
           Unlocked())
       .def("_subgroup", &subgroup, py::arg("name"), py::arg("view"), py::arg("rank"))
-      .def_property_readonly("_of_parts",
-                             [](Backend& b) { return describesParts(b.getGroupDesc()); })
+      .def_property_readonly("_is_sharded",
+                             [](Backend& b) { return describesSharding(b.getGroupDesc()); })
       .def("_first_results", &firstResults)
       .def("_end_first_results", [](Backend& b) { b.firstResults().end(); })
       .def("_recall", &recall, py::arg("results"))

@@ -183,7 +183,7 @@ py::list dictList(const List& items) {
 // What python -m papilio.top shows of this process.
 py::list openGroups() {
   struct Seen {
-    GroupMembership::Glance glance;
+    GroupMembership::Snapshot snapshot;
     std::vector<engine::PeerInfo> peers;
     std::vector<engine::BlacklistInfo> blacklist;
     engine::StatsMap stats;
@@ -192,29 +192,29 @@ py::list openGroups() {
   std::vector<Seen> seen;
   {
     py::gil_scoped_release unlocked;
-    for (auto& glance : BackendPapilio::openGroups()) {
+    for (auto& snapshot : BackendPapilio::openGroups()) {
       Seen item;
-      if (const auto group = glance.group) {
+      if (const auto group = snapshot.group) {
         item.peers = group->peers();
         item.blacklist = group->blacklist();
         item.stats = group->stats();
         item.reports = group->reports(1);
       }
-      item.glance = std::move(glance);
+      item.snapshot = std::move(snapshot);
       seen.push_back(std::move(item));
     }
   }
   py::list out;
   for (const Seen& item : seen) {
     py::dict entry;
-    entry["name"] = item.glance.name;
-    entry["rank"] = item.glance.rank;
-    entry["size"] = item.glance.size;
+    entry["name"] = item.snapshot.name;
+    entry["rank"] = item.snapshot.rank;
+    entry["size"] = item.snapshot.size;
     entry["peers"] = dictList(item.peers);
     entry["blacklist"] = dictList(item.blacklist);
     entry["stats"] = item.stats;
-    entry["engine"] = item.glance.engine;
-    entry["reports"] = reportList(item.reports, item.glance.mode);
+    entry["engine"] = item.snapshot.engine;
+    entry["reports"] = reportList(item.reports, item.snapshot.mode);
     out.append(std::move(entry));
   }
   return out;

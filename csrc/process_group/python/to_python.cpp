@@ -83,7 +83,7 @@ py::dict toDict(const engine::PeerInfo& peer) {
   out["rank"] = peer.rank.value;
   out["state"] = name(peer.state);
   out["incarnation"] = peer.incarnation.value;
-  out["lane"] = peer.lane;
+  out["lane"] = peer.transport;
   out["address"] = peer.address;
   out["rtt"] = peer.rtt;
   out["goodput"] = peer.goodput;

@@ -189,7 +189,7 @@ class Group:
     @property
     def holds_shards(self) -> bool:
         """Its ranks hold different parts of a model, so none can substitute for another."""
-        return self.backend._of_parts
+        return self.backend._is_sharded
 
     def global_ranks(self) -> dict[int, int]:
         """The group's ranks by their global ranks. It is empty for the default group."""

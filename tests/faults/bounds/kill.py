@@ -12,7 +12,7 @@ COST = 20  # ms
 NEXT = 1.05  # of a round of three
 WARM, AFTER = 8, 3  # rounds
 # What a survivor may know when it returns: a reducer that heard of the death before it did says who
-# is missing, and the data lane may break before the kernel tells of the exit.
+# is missing, and the transport may break before the kernel tells of the exit.
 REASONS = ("dead", "unreachable", "slow")
 
 

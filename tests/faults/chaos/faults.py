@@ -342,7 +342,7 @@ class LinkFault(Fault):
         self._sent = job.network.sent(self.victim)
 
     def prepare(self, job):
-        # The data of the rounds so far went through the link, so what hits it hits the data lane.
+        # The data of the rounds so far went through the link, so what hits it hits the transport.
         sent = job.network.sent(self.victim) - self._sent
         assert sent > WARM_BYTES // 2, f"only {sent} bytes went over the link"
         self.evidence["bytes over the link"] = sent

@@ -4,7 +4,7 @@ import pytest
 from cluster import Cluster
 from device_ranks import NAMES
 from test_device import Devices
-from test_huddle import TOOLS
+from test_fast_path import TOOLS
 
 pytestmark = pytest.mark.quick
 
@@ -28,7 +28,7 @@ def test_reports_name_the_algorithm(mode, names):
         assert ranks.run(USED + "result = [used(k, True) for k in (8, 70_000)]") == [names] * 2
     with Cluster(2, mode=mode) as ranks:
         for asynchronous in ("False", "True", "rank == 0"):
-            calls = f"result = [huddled(lambda: used(k, {asynchronous})) for k in (8, 70_000)]"
+            calls = f"result = [on_fast_path(lambda: used(k, {asynchronous})) for k in (8, 70_000)]"
             assert ranks.run(TOOLS + USED + calls) == [["fast_path", "pairwise"]] * 2
         assert ranks.run("dist.barrier(); result = papilio.last_report().algorithm") == [""] * 2
 

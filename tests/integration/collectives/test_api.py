@@ -126,7 +126,8 @@ def test_ban_and_unban():
 
 def test_stats_and_prometheus(ranks):
     before = ranks[0].run("result = papilio.stats()")
-    ranks.run("for _ in range(5):\n    dist.all_reduce(torch.ones(150000).double())")  # no huddle
+    # This size and dtype avoid the fast path.
+    ranks.run("for _ in range(5):\n    dist.all_reduce(torch.ones(150000).double())")
     after = ranks[0].run("result = papilio.stats()")
     assert after["rounds"]["complete"] == before["rounds"]["complete"] + 5
     sent = after["bytes"]["shm"]["sent"] - before["bytes"]["shm"]["sent"]

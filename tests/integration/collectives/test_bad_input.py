@@ -154,7 +154,7 @@ except dist.DistError as error:
 """
 
 
-def test_store_that_dies_during_the_meeting():
+def test_store_that_dies_during_the_rendezvous():
     source = """
 store = dist.TCPStore("127.0.0.1", int(os.environ["MASTER_PORT"]), is_master=False)
 print('{"connected": true}', flush=True)

@@ -10,18 +10,18 @@ from tiers import cases
 
 CODECS = ("raw", "bf16", "fp16", "int8", "int4")
 COMPRESSED = list(CODECS[1:])
-LANES = ("shm", "ucx")
+TRANSPORTS = ("shm", "ucx")
 
 
-@pytest.mark.usefixtures("lane")
+@pytest.mark.usefixtures("transport")
 @pytest.mark.parametrize(
-    ("lane", "n", "codec"),
+    ("transport", "n", "codec"),
     cases(
-        itertools.product(LANES, (2, 4), CODECS),
+        itertools.product(TRANSPORTS, (2, 4), CODECS),
         quick=[("shm", 2, codec) for codec in CODECS] + [("ucx", 4, "int8")],
         ci=[("shm", 4, "bf16"), ("shm", 4, "int4"), ("ucx", 2, "fp16")],
     ),
-    indirect=["lane"],
+    indirect=["transport"],
 )
 def test_replicas_are_equal_and_errors_bounded(n, codec):
     with Cluster(n, codec=codec) as ranks:
@@ -46,12 +46,12 @@ def test_other_types(dtype):
         assert answers[0]["error"] <= bound
 
 
-@pytest.mark.usefixtures("lane")
+@pytest.mark.usefixtures("transport")
 @pytest.mark.parametrize(
-    ("lane", "codec"),
+    ("transport", "codec"),
     # int4 cannot represent these means.
-    cases(itertools.product(LANES, CODECS[:-1]), ci=[("shm", "int8"), ("ucx", "bf16")]),
-    indirect=["lane"],
+    cases(itertools.product(TRANSPORTS, CODECS[:-1]), ci=[("shm", "int8"), ("ucx", "bf16")]),
+    indirect=["transport"],
 )
 def test_exact_through_a_kill(codec):
     count, victim = 40, 2

@@ -8,11 +8,11 @@ from cluster import Cluster
 from patience import LONG_PATIENCE
 from timing import check_duration
 
-pytestmark = pytest.mark.usefixtures("lane")
+pytestmark = pytest.mark.usefixtures("transport")
 
 
 @pytest.fixture
-def pair(lane):
+def pair(transport):
     with Cluster(2, patience=LONG_PATIENCE) as ranks:
         yield ranks
 

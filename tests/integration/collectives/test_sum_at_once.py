@@ -2,7 +2,7 @@
 
 import pytest
 from cluster import Cluster
-from test_huddle import WARM
+from test_fast_path import WARM
 
 CALL = """
 from datetime import timedelta
@@ -26,7 +26,7 @@ def both(source, **options):
 
 
 @pytest.mark.parametrize("mode", ["consistent", "strict"])
-def test_its_work_answers_as_that_of_the_long_way(mode):
+def test_its_work_answers_as_that_of_an_ordinary_round(mode):
     source = """
 def refusal(question):
     try:
@@ -44,9 +44,9 @@ def answers(work, tensor):
     return [repr(told), str(work._get_op_type()), work.get_future_result().wait(),
             refusal(work._source_rank), refusal(work._get_duration)]
 
-result = [answers(*huddled(call)), answers(*call(later=True))]
+result = [answers(*on_fast_path(call)), answers(*call(later=True))]
 pg._enable_collectives_timing()
-work, _ = huddled(call)
+work, _ = on_fast_path(call)
 assert abs(work._get_duration() / 1000 / papilio.report(work).elapsed - 1) < 1e-3
 """
     short, long = both(source, mode=mode)
@@ -62,7 +62,7 @@ def numbers():
     call(), call()
     block = pg._end_coalescing(torch.device("cpu"))
     return pg._get_sequence_number_for_group() - first, len(block.get_future().wait())
-result = list({huddled(numbers) for _ in range(20)})
+result = list({on_fast_path(numbers) for _ in range(20)})
 """
     assert both(source) == [[2, 2]]
 
@@ -73,12 +73,12 @@ calls, heard = [], []
 def counted():
     calls.append(call())
 with torch.profiler.profile() as profile:
-    huddled(counted)
+    on_fast_path(counted)
 result = [sum(event.name == "papilio:all_reduce" for event in profile.events()) - len(calls)]
 calls.clear()
 pg._wait_for_pending_works()
 pg._register_on_completion_hook(lambda info: heard.append(info.op_type.name))
-huddled(counted)
+on_fast_path(counted)
 pg._wait_for_pending_works()
 result.append(heard.count("ALLREDUCE") - len(calls))
 """
@@ -90,7 +90,7 @@ def test_it_uses_up_a_longer_timeout():
 def extended():
     pg._add_ephemeral_timeout(timedelta(seconds=1000))
     call()
-huddled(extended)
+on_fast_path(extended)
 result = None
 """
     late = "options = dist.AllreduceOptions()\noptions.timeout = timedelta(seconds=0.2)\n"

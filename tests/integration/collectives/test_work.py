@@ -4,7 +4,7 @@ import pytest
 from cluster import Cluster
 from timing import TIMED, check_duration
 
-pytestmark = pytest.mark.usefixtures("lane")
+pytestmark = pytest.mark.usefixtures("transport")
 
 
 def test_futures_of_works_that_were_waited_for():

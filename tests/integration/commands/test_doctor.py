@@ -37,7 +37,7 @@ def doctor(*arguments, limit_files=None, **environment):
     return python(DOCTOR.format(limit_files=limit_files), *arguments, **environment)
 
 
-def test_a_healthy_machine_and_its_lanes():
+def test_a_healthy_machine_and_its_transports():
     done = doctor("--json", PAPILIO_PATIENCE="60")
     lines = json.loads(done.stdout)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -103,7 +103,7 @@ def test_rdma_ports_and_why_they_are_not_used(monkeypatch, tmp_path):
     assert line.problem and "PAPILIO_RDMA='maybe' is not allowed" in line.text
 
 
-def test_a_lane_that_does_not_work_is_said():
+def test_a_transport_that_does_not_work_is_said():
     source = "import json; from papilio.doctor import trial; print(json.dumps(trial.run('shm')))"
     done = python(source, PAPILIO_PATIENCE="-1")  # every rank ends with an error
     found, wrong = json.loads(done.stdout)
@@ -111,7 +111,7 @@ def test_a_lane_that_does_not_work_is_said():
 
 
 @pytest.mark.quick
-def test_descriptors_are_as_many_as_it_says(lane):
+def test_descriptors_are_as_many_as_it_says(transport):
     used = {}
     for n in (2, 4):
         with Cluster(n, init=False, patience=60.0) as ranks:

@@ -160,7 +160,7 @@ def test_another_user_learns_nothing(monkeypatch):
     fake = types.SimpleNamespace(
         getsockopt=lambda *_: credentials, settimeout=ours.settimeout, sendall=ours.sendall
     )
-    top._glance._answer(fake, types.SimpleNamespace(open_groups=lambda: ["secret"]))
+    top._snapshot._answer(fake, types.SimpleNamespace(open_groups=lambda: ["secret"]))
     ours.close()
     assert theirs.recv(100) == b""
     theirs.close()
@@ -169,19 +169,19 @@ def test_another_user_learns_nothing(monkeypatch):
 def test_the_interpreter_ends_without_waiting_for_onlookers():
     script = """
 import torch.distributed as dist
-from papilio._backend.monitoring import _glance
+from papilio._backend.monitoring import _snapshot
 
-_glance._PERIOD = 3600.0
+_snapshot._PERIOD = 3600.0
 store = dist.HashStore()
 dist.init_process_group("papilio", store=store, rank=0, world_size=1)
-assert _glance._thread.is_alive()
+assert _snapshot._thread.is_alive()
 """
     forked.run([sys.executable, "-c", script], timeout=60, check=True)
 
 
 def test_garbage_behind_a_name_is_no_answer():
     job = f"nowhere:{os.getpid()}"
-    name = f"{top._glance.PREFIX}{os.getuid()}:{job}:0:{os.getpid()}"
+    name = f"{top._snapshot.PREFIX}{os.getuid()}:{job}:0:{os.getpid()}"
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind("\0" + name)
         listener.listen(1)
@@ -204,7 +204,7 @@ def test_a_rank_that_is_not_let_in_yet_is_no_witness():
 
 
 def test_names_of_other_programs_do_not_reach_the_terminal():
-    name = f"\0{top._glance.PREFIX}{os.getuid()}:".encode() + b"odd\x1b[2J\xff:0:"
+    name = f"\0{top._snapshot.PREFIX}{os.getuid()}:".encode() + b"odd\x1b[2J\xff:0:"
     with socket.socket(socket.AF_UNIX) as stranger:
         stranger.bind(name + str(os.getpid()).encode())
         lines = top.View().lines(top.look("odd\x1b[2J\ufffd"))

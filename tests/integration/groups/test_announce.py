@@ -1,4 +1,4 @@
-"""Data lanes between hosts of which one can be reached only at a forwarded port, or not at all."""
+"""Transports between hosts of which one can be reached only at a forwarded port, or not at all."""
 
 import pathlib
 import subprocess
@@ -44,7 +44,7 @@ def nft(place: str, text: str) -> None:
 
 
 class Talker:
-    """The lane of one process (tests/unit/ucx_transport/talk.hpp) on a host."""
+    """The transport of one process (tests/unit/ucx_transport/talk.hpp) on a host."""
 
     def __init__(self, host: str, process: int, port: int = 0, announce: str = ""):
         self.process = process

@@ -173,7 +173,7 @@ def test_who_does_not_come_is_named_and_the_next_attempt_works(members):
     for text in members.cluster.run(USE, ranks=[0, 1]):
         assert "its last reconfigure failed" in text
     assert members.cluster.run(HANDLE) == members.handles
-    # The late one comes to a meeting that is over.
+    # The late one comes to a rendezvous that is over.
     late = members.reconfigure([0, 1, 3], by=[3], limit=0.5, uuid=members.uuid)[3]
     assert late["error"] in ("PeerFailed", "DeadlineExceeded")  # heard of their leaving, or not
     assert set(late["ranks"]) & {0, 1}

@@ -16,7 +16,7 @@ from torch.distributed.fsdp import fully_shard
 
 import papilio
 from papilio import top
-from papilio._backend.monitoring import _glance
+from papilio._backend.monitoring import _snapshot
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -118,7 +118,7 @@ def work_for_long_on_the_leader(work, folder):
                 with torch.no_grad():
                     evaluated(torch.ones(1, 16))
             pause(0.1, why="the time of a batch or a write")
-    lines = top.View().lines(top.look(_glance.job()))
+    lines = top.View().lines(top.look(_snapshot.job()))
     job.close(well=True)
     return first_weight(model), papilio.stats(), lines
 

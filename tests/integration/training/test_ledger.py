@@ -196,7 +196,7 @@ def test_another_file_is_never_overwritten(ranks, tmp_path):
 
 @pytest.mark.quick
 def test_top_and_prometheus_show_the_scores(ranks, monkeypatch):
-    metrics, job = ranks[0].run("result = papilio.prometheus(), papilio._glance.job()")
+    metrics, job = ranks[0].run("result = papilio.prometheus(), papilio._snapshot.job()")
     assert 'papilio_member_samples{group="world",member="rank 2",name=""} 60\n' in metrics
     monkeypatch.setattr(top, "_PATIENCE", 30)
     text = "\n".join(top.View().lines(top.look(job)))

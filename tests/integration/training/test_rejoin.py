@@ -225,7 +225,7 @@ def test_who_comes_to_a_view_long_before_all_others_does_not_give_them_up():
         )
         ranks[3].kill()
         voting = "result = papilio.stats()['view_change_under_way']"
-        wait_until(lambda: all(ranks.run(voting, ranks=[0, 1, 2])), what="the ballot")
+        wait_until(lambda: all(ranks.run(voting, ranks=[0, 1, 2])), what="the view change")
         assert ranks.run(SAVING, ranks=[0, 1, 2]) == [[[0, 1, 2], 0]] * 3
 
 

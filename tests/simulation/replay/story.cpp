@@ -72,9 +72,9 @@ Line Story::operator()(Call<&Machine::enterStrict>, Time, Seq seq, const StrictS
                        Duration) const {
   return {"enters" + text(seq) + " " + describe(spec.shape), seq, false};
 }
-Line Story::operator()(Call<&Machine::onHuddled>, Time, Seq seq, const RoundShape& shape,
+Line Story::operator()(Call<&Machine::onFastPathDone>, Time, Seq seq, const RoundShape& shape,
                        const std::vector<fault::Posted>&) const {
-  return {"has done" + text(seq) + " " + describe(shape) + " in a huddle", seq, false};
+  return {"has done" + text(seq) + " " + describe(shape) + " on the fast path", seq, false};
 }
 Line Story::operator()(Call<&Machine::begin>, Time, const std::vector<std::uint32_t>&) const {
   return {"begins", std::nullopt, true};
@@ -94,8 +94,8 @@ Line Story::operator()(Call<&Machine::onPlan>, Time, Seq from, const LinkPlan& p
 Line Story::operator()(Call<&Machine::onExpendable>, bool yes) const {
   return {yes ? "can do without a stopped rank" : "needs all ranks", std::nullopt, true};
 }
-Line Story::operator()(Call<&Machine::onBallot>, Time, const ContributorSet& awaited) const {
-  return {awaited.empty() ? "" : "waits for words on the next view", std::nullopt, true};
+Line Story::operator()(Call<&Machine::onViewChange>, Time, const ContributorSet& awaited) const {
+  return {awaited.empty() ? "" : "waits for announcements of the next view", std::nullopt, true};
 }
 Line Story::operator()(Call<&Machine::cancel>, Time, Seq seq, ErrorKind kind,
                        const std::string& why) const {

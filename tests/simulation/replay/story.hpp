@@ -27,12 +27,12 @@ struct Story {
   Line operator()(Call<&Machine::onExcuse> call, Time now, Duration length) const;
   Line operator()(Call<&Machine::onPlan>, Time, Seq from, const LinkPlan& plan) const;
   Line operator()(Call<&Machine::onExpendable>, bool yes) const;
-  Line operator()(Call<&Machine::onBallot>, Time, const ContributorSet& awaited) const;
+  Line operator()(Call<&Machine::onViewChange>, Time, const ContributorSet& awaited) const;
   Line operator()(Call<&Machine::enterAllreduce>, Time, Seq seq, const RoundShape& shape, Duration,
                   const fault::HostShare& host) const;
   Line operator()(Call<&Machine::enterStrict>, Time, Seq seq, const fault::StrictSpec& spec,
                   Duration) const;
-  Line operator()(Call<&Machine::onHuddled>, Time, Seq seq, const RoundShape& shape,
+  Line operator()(Call<&Machine::onFastPathDone>, Time, Seq seq, const RoundShape& shape,
                   const std::vector<fault::Posted>&) const;
   Line operator()(Call<&Machine::cancel>, Time, Seq seq, fault::ErrorKind kind,
                   const std::string& text) const;

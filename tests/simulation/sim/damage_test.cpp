@@ -6,7 +6,7 @@
 #include <string>
 
 #include "core/layout.hpp"
-#include "fault/validation/witness.hpp"
+#include "fault/validation/digest_check.hpp"
 #include "sim/world.hpp"
 
 namespace papilio::sim {
@@ -73,13 +73,13 @@ TEST(Equivocation, IsNoticedByWhoGotOtherResults) {
   constexpr std::uint32_t kRanks = 4;
   for (const std::uint64_t numel : {100, 60'000}) {
     const auto watched = [&](std::uint64_t seq) {
-      return fault::Witness::watched(Layout(numel, 4, kRanks, Seq{seq}), Seq{seq});
+      return fault::DigestCheck::watched(Layout(numel, 4, kRanks, Seq{seq}), Seq{seq});
     };
     const bool small = Layout(numel, 4, kRanks, Seq{1}).chunkCount() == 1;
     for (std::uint64_t seq = 3; seq < 11; ++seq) {
       const Rank liar = watched(seq);
       // A small tensor has one reducer; nobody else hears what the others say.
-      const Rank hearer = watched(seq + fault::Witness::kBehind);
+      const Rank hearer = watched(seq + fault::DigestCheck::kBehind);
       if (liar == Rank{1} || (small && hearer == liar)) continue;
       SCOPED_TRACE(std::to_string(numel) + " elements, seq " + std::to_string(seq));
       Workload work = job(kRanks);

@@ -5,8 +5,8 @@
 #include <algorithm>
 
 #include "fault/membership/admission.hpp"
-#include "fault/membership/ballot.hpp"
 #include "fault/membership/rules.hpp"
+#include "fault/membership/view_change.hpp"
 #include "sim/event_queue.hpp"
 #include "sim/random.hpp"
 
@@ -73,11 +73,11 @@ struct ElasticJob {
     for (std::uint32_t r = 0; r < processes.size(); ++r) {
       if (processes[r].alive && processes[r].asks) parties.push_back({{Rank{r}, "record"}});
     }
-    std::map<Rank, Ballot> ballots;
+    std::map<Rank, ViewChange> view_changes;
     for (const Rank rank : members.ranks()) {
-      ballots.try_emplace(rank, rank, members, Quorum::live).first->second.want(parties);
+      view_changes.try_emplace(rank, rank, members, Quorum::live).first->second.want(parties);
     }
-    const auto boundary = vote(ballots);
+    const auto boundary = vote(view_changes);
     ASSERT_TRUE(boundary && boundary->kind == Boundary::Kind::install);
     ContributorSet fresh;
     for (const Joiner& joiner : boundary->next.joiners) {
@@ -90,17 +90,17 @@ struct ElasticJob {
     EXPECT_NE(returned, members);
   }
 
-  std::optional<Boundary> vote(std::map<Rank, Ballot>& ballots) const {
+  std::optional<Boundary> vote(std::map<Rank, ViewChange>& view_changes) const {
     for (bool news = true; std::exchange(news, false);) {
-      for (auto& [from, ballot] : ballots) {
-        if (!ballot.look(step)) continue;
+      for (auto& [from, view_change] : view_changes) {
+        if (!view_change.look(step)) continue;
         news = true;
-        for (auto& [to, other] : ballots) {
-          if (to != from) other.hear(from, *ballot.word());
+        for (auto& [to, other] : view_changes) {
+          if (to != from) other.hear(from, *view_change.announcement());
         }
       }
     }
-    return ballots.begin()->second.at(step + 1);
+    return view_changes.begin()->second.at(step + 1);
   }
 
   void train() {

@@ -143,7 +143,7 @@ class Node final : public Endpoint {
   void perform(const fault::effect::RunPhase& e);
   void perform(const fault::effect::Notify& e);
   void perform(const fault::effect::Warn& e);
-  void perform(const fault::effect::RosterChanged&) {}
+  void perform(const fault::effect::LiveMembersChanged&) {}
   void settled(Seq seq, ChunkIndex chunk);
   // node_send.cpp
   void pump(Rank to);

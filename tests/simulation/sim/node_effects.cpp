@@ -79,7 +79,7 @@ void Node::perform(const effect::Reduce& e) {
   const RoundShape* shape = machine_->shapeOf(e.seq, e.schema);
   if (shape == nullptr) return;
   const Layout layout = machine_->members().layoutOf(*shape, e.seq);
-  const ChunkIndex chunk = roster::chunkOf(e.chunk);
+  const ChunkIndex chunk = protocol::chunkOf(e.chunk);
   const bool partial = chunk != e.chunk;
   const Key key{e.seq, e.schema, e.chunk};
   if (const ContributorSet damaged = dropDamaged(key, e.contributors); !damaged.empty()) {

@@ -95,7 +95,7 @@ bool Node::sendContribution(Rank reducer, Rank to) {
     DataHeader header = machine_->contributionHeader(item.seq, item.chunk);
     const std::byte* start = chunkAt(local->second, item.chunk);
     if ((header.flags & kFromRelay) != 0) {
-      start = results_.at({item.seq, header.schema, fault::roster::relaySlot(item.chunk)})
+      start = results_.at({item.seq, header.schema, fault::protocol::relaySlot(item.chunk)})
                   .bytes->data();
     }
     const bool listens = (header.flags & kListens) != 0;

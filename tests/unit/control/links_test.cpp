@@ -6,7 +6,7 @@
 #include "control/link/round_trip.hpp"
 #include "control/planes.hpp"
 #include "control/record.hpp"
-#include "lane_tools.hpp"
+#include "transport_tools.hpp"
 
 namespace papilio::control::testing {
 namespace {

@@ -22,7 +22,7 @@ TEST(Plane, BothSidesComeUpOnceAndKnowEachOther) {
   ASSERT_EQ(low.seen.ups.size(), 1u);
   EXPECT_EQ(low.seen.ups[0].second.process, ProcessId{2});
   EXPECT_EQ(low.seen.ups[0].second.incarnation, Incarnation{1002});
-  EXPECT_EQ(high.seen.ups[0].second.data_address, bytesOf("lane of 1"));
+  EXPECT_EQ(high.seen.ups[0].second.data_address, bytesOf("transport of 1"));
   EXPECT_EQ(high.seen.ups[0].second.address, "127.0.0.1:" + std::to_string(low.port()));
   EXPECT_EQ(low.seen.ups[0].second.address, "127.0.0.1:" + std::to_string(high.port()));
 }

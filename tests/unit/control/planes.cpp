@@ -23,7 +23,7 @@ void Recorder::onPeerDown(PeerId peer, DownCause cause, const std::string& detai
 void Recorder::onFrame(PeerId, std::span<const std::byte> frame) {
   frames.emplace_back(frame.begin(), frame.end());
 }
-void Recorder::onPing(PeerId, const engine::LaneNote& note) { pings.push_back(note); }
+void Recorder::onPing(PeerId, const engine::TransportNote& note) { pings.push_back(note); }
 void Recorder::onPong(PeerId, Duration rtt) { pongs.push_back(rtt); }
 
 std::vector<std::byte> bytesOf(const std::string& text) {
@@ -38,7 +38,7 @@ Plane::Plane(std::uint64_t process, const std::string& secret,
   config.self.incarnation = Incarnation{static_cast<std::uint32_t>(process + 1000)};
   config.self.host = "here";
   config.self.versions = "papilio test";
-  config.self.data_address = bytesOf("lane of " + std::to_string(process));
+  config.self.data_address = bytesOf("transport of " + std::to_string(process));
   config.listen_address = "127.0.0.1";
   config.secret = bytesOf(secret);
   config.log = [this](const std::string& line) { log.push_back(line); };

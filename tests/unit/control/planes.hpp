@@ -32,7 +32,7 @@ struct Recorder final : engine::ControlObserver {
   std::vector<std::pair<PeerId, PeerHello>> ups;
   std::vector<Down> downs;
   std::vector<std::vector<std::byte>> frames;
-  std::vector<engine::LaneNote> pings;
+  std::vector<engine::TransportNote> pings;
   std::vector<Duration> pongs;
   std::function<void()> on_up;
   int routes = 0;
@@ -51,7 +51,7 @@ struct Recorder final : engine::ControlObserver {
   void onPeerUp(PeerId peer, const PeerHello& hello) override;
   void onPeerDown(PeerId peer, DownCause cause, const std::string& detail) override;
   void onFrame(PeerId peer, std::span<const std::byte> frame) override;
-  void onPing(PeerId peer, const engine::LaneNote& note) override;
+  void onPing(PeerId peer, const engine::TransportNote& note) override;
   void onPong(PeerId peer, Duration rtt) override;
 };
 

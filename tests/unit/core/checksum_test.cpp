@@ -77,30 +77,33 @@ TEST(Checksum, TheTestsRoundIsThatOfTheStandard) {
       hex("a49c7ff2689f352b6b5bea43026a5049"));
 }
 
-constexpr std::size_t kBand = 16 * 1024;
+constexpr std::size_t kChecksumBlock = 16 * 1024;
 
-Marks marksOf(std::span<const std::byte> bytes, AesWidth width = AesWidth::whole_lines) {
-  Marks marks{};
+IntermediateChecksums intermediatesOf(std::span<const std::byte> bytes,
+                                      AesWidth width = AesWidth::whole_lines) {
+  IntermediateChecksums intermediates{};
   RunningChecksum sum(width);
-  sum.markInto(&marks);
+  sum.storeIntermediatesIn(&intermediates);
   EXPECT_EQ(sum.end(bytes), checksum(bytes));
-  return marks;
+  return intermediates;
 }
 
 TEST(Checksum, IsWhatItsHeaderSays) {
-  const Bytes bytes = randomBytes(5 * kBand + 300, 1);
-  const Marks marks = marksOf(bytes);
+  const Bytes bytes = randomBytes(5 * kChecksumBlock + 300, 1);
+  const IntermediateChecksums intermediates = intermediatesOf(bytes);
   Bytes sets(4 * std::size_t{128});
   for (std::size_t at = 0; at + 128 <= bytes.size(); at += 128) {
     for (std::size_t block = 0; block < 128; block += 16) {
-      std::byte* lane = &sets[at / kBand % 4 * 128 + block];
+      std::byte* lane = &sets[at / kChecksumBlock % 4 * 128 + block];
       const std::byte* data = &bytes[at + block];
       std::ranges::copy(aesRound({lane, lane + 16}, {data, data + 16}), lane);
     }
-    if ((at + 128) % kBand == 0) {
-      EXPECT_EQ(marks[at / kBand], crc32c({&sets[at / kBand % 4 * 128], 128}));
+    if ((at + 128) % kChecksumBlock == 0) {
+      EXPECT_EQ(intermediates[at / kChecksumBlock],
+                crc32c({&sets[at / kChecksumBlock % 4 * 128], 128}));
     }
-    const auto taken = std::span(sets).first(128 * std::min<std::size_t>(at / kBand + 1, 4));
+    const auto taken =
+        std::span(sets).first(128 * std::min<std::size_t>(at / kChecksumBlock + 1, 4));
     for (const std::size_t rest : {0, 44}) {
       ASSERT_EQ(checksum({bytes.data(), at + 128 + rest}),
                 crc32c({&bytes[at + 128], rest}, crc32c(taken)))
@@ -121,7 +124,7 @@ INSTANTIATE_TEST_SUITE_P(Widths, ChecksumLoops,
 std::vector<std::size_t> sizes() {
   std::vector<std::size_t> out;
   for (std::size_t size = 0; size < 5200; size += size < 600 ? 1 : 37) out.push_back(size);
-  for (std::size_t end = kBand; end <= 9 * kBand; end += kBand) {
+  for (std::size_t end = kChecksumBlock; end <= 9 * kChecksumBlock; end += kChecksumBlock) {
     out.insert(out.end(), {end - 128, end - 1, end, end + 1, end + 300});
   }
   return out;
@@ -133,7 +136,7 @@ std::size_t behindALine(const Bytes& room, std::size_t behind) {
 }
 
 TEST_P(ChecksumLoops, AgreeAndCopyAtAllLengthsAndOffsets) {
-  const Bytes bytes = randomBytes(10 * kBand, 3);
+  const Bytes bytes = randomBytes(10 * kChecksumBlock, 3);
   for (const std::size_t size : sizes()) {
     const std::span<const std::byte> part(bytes.data() + size % 67, size);
     ASSERT_EQ(RunningChecksum(GetParam()).end(part, 0x12345678), checksum(part, 0x12345678));
@@ -150,38 +153,40 @@ TEST_P(ChecksumLoops, AgreeAndCopyAtAllLengthsAndOffsets) {
 }
 
 TEST_P(ChecksumLoops, CopyWhatIsIntactAtAllLengthsAndOffsets) {
-  const Bytes bytes = randomBytes(22 * kBand, 5);
+  const Bytes bytes = randomBytes(22 * kChecksumBlock, 5);
   auto all = sizes();
-  all.insert(all.end(), {15 * kBand, 15 * kBand + 1, 16 * kBand, 21 * kBand + 5});
+  all.insert(all.end(), {15 * kChecksumBlock, 15 * kChecksumBlock + 1, 16 * kChecksumBlock,
+                         21 * kChecksumBlock + 5});
   for (const std::size_t size : all) {
     const std::span<const std::byte> part(bytes.data() + size % 67, size);
-    const Marks marks = marksOf(part);
-    ASSERT_EQ(marksOf(part, GetParam()), marks) << size;
+    const IntermediateChecksums intermediates = intermediatesOf(part);
+    ASSERT_EQ(intermediatesOf(part, GetParam()), intermediates) << size;
     for (const Store how : {Store::through, Store::past}) {
       for (const std::size_t behind : {0, 3, 32}) {
         Bytes copy(size + 300, std::byte{0xee}), wanted = copy;
         const std::size_t at = behindALine(copy, behind);
         std::ranges::copy(part, &wanted[at]);
-        ASSERT_TRUE(copyIfIntact(&copy[at], part, marks, checksum(part), how, GetParam()));
+        ASSERT_TRUE(copyIfIntact(&copy[at], part, intermediates, checksum(part), how, GetParam()));
         ASSERT_TRUE(copy == wanted) << size << " bytes, " << behind;
       }
     }
   }
 }
 
-TEST_P(ChecksumLoops, CopyNothingFromADamagedBandOn) {
-  const Bytes bytes = randomBytes(17 * kBand + 77, 6);
-  const Marks marks = marksOf(bytes);
-  for (std::size_t band = 0; band < bytes.size(); band += kBand) {
-    for (const std::size_t hit : {band, std::min(band + kBand, bytes.size()) - 1}) {
+TEST_P(ChecksumLoops, CopyNothingFromADamagedBlockOn) {
+  const Bytes bytes = randomBytes(17 * kChecksumBlock + 77, 6);
+  const IntermediateChecksums intermediates = intermediatesOf(bytes);
+  for (std::size_t block = 0; block < bytes.size(); block += kChecksumBlock) {
+    for (const std::size_t hit : {block, std::min(block + kChecksumBlock, bytes.size()) - 1}) {
       Bytes damaged = bytes;
       damaged[hit] ^= std::byte{4};
       for (const std::size_t behind : {0, 3}) {
         Bytes room(bytes.size() + 300);
         std::byte* copy = &room[behindALine(room, behind)];
-        ASSERT_FALSE(copyIfIntact(copy, damaged, marks, checksum(bytes), Store::past, GetParam()));
+        ASSERT_FALSE(
+            copyIfIntact(copy, damaged, intermediates, checksum(bytes), Store::past, GetParam()));
         for (std::size_t k = 0; k < bytes.size(); ++k) {
-          if (copy[k] == std::byte{0} || (k < band && copy[k] == bytes[k])) continue;
+          if (copy[k] == std::byte{0} || (k < block && copy[k] == bytes[k])) continue;
           FAIL() << "byte " << k << " after damage to " << hit;
         }
       }
@@ -190,7 +195,8 @@ TEST_P(ChecksumLoops, CopyNothingFromADamagedBandOn) {
 }
 
 TEST_P(ChecksumLoops, ReplaceAndSaveAtAllLengthsAndOffsets) {
-  const Bytes bytes = randomBytes(10 * kBand, 3), all_old = randomBytes(10 * kBand, 4);
+  const Bytes bytes = randomBytes(10 * kChecksumBlock, 3),
+              all_old = randomBytes(10 * kChecksumBlock, 4);
   for (const std::size_t size : sizes()) {
     const std::span<const std::byte> part(bytes.data() + size % 67, size);
     const Bytes old(all_old.data(), &all_old[size + 300]);
@@ -210,9 +216,9 @@ TEST_P(ChecksumLoops, ReplaceAndSaveAtAllLengthsAndOffsets) {
 }
 
 // Four bands at once may begin with any set of lanes.
-TEST_P(ChecksumLoops, GoOnInAnyBand) {
-  const Bytes bytes = randomBytes(10 * kBand + 77, 8);
-  for (std::size_t first = 0; first <= 5 * kBand; first += kBand / 2) {
+TEST_P(ChecksumLoops, GoOnInAnyBlock) {
+  const Bytes bytes = randomBytes(10 * kChecksumBlock + 77, 8);
+  for (std::size_t first = 0; first <= 5 * kChecksumBlock; first += kChecksumBlock / 2) {
     RunningChecksum sum(GetParam());
     Bytes copy(bytes.size());
     sum.copy(copy.data(), std::span(bytes).first(first), Store::past);
@@ -284,9 +290,10 @@ TEST(Checksum, SeesEveryFlippedBitAndAByteThatIsStuck) {
 }
 
 TEST(Checksum, SeesPartsThatChangedPlaces) {
-  const Bytes good = randomBytes(8 * kBand, 5);
+  const Bytes good = randomBytes(8 * kChecksumBlock, 5);
   const std::uint32_t expected = checksum(good);
-  for (const std::size_t part : {4UL, 16UL, 64UL, 128UL, 1024UL, kBand, 4 * kBand}) {
+  for (const std::size_t part :
+       {4UL, 16UL, 64UL, 128UL, 1024UL, kChecksumBlock, 4 * kChecksumBlock}) {
     for (std::size_t at = part; at + part <= good.size(); at += at < 4096 ? part : 1024) {
       Bytes bad = good;
       const auto second = bad.begin() + static_cast<std::ptrdiff_t>(at);

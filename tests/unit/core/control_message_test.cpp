@@ -36,7 +36,7 @@ std::vector<ControlBody> samples() {
                       only(Rank{7}), only(Rank{8}), only(Rank{9}), true},
           msg::Out{some, Reason::schema, shape, {}},
           msg::Next{Rank{2}, 65537, largestView()},
-          msg::Huddle{70000}};
+          msg::FastPathMemory{70000}};
 }
 
 TEST(ControlMessage, RoundTrip) {
@@ -81,7 +81,7 @@ TEST(ControlMessage, FitsAGroupThatHasAllRanksWhichItNames) {
                                msg::Out{{}, Reason::schema, RoundShape{}, rooted}});
   using Status = msg::Status;
   for (const auto set :
-       {&Status::in, &Status::words, &Status::results, &Status::slow, &Status::quiet,
+       {&Status::in, &Status::contributions, &Status::results, &Status::slow, &Status::quiet,
         &Status::damaged, &Status::hears, &Status::lost, &Status::ended, &Status::told}) {
     Status status;
     status.*set = one;
@@ -91,7 +91,7 @@ TEST(ControlMessage, FitsAGroupThatHasAllRanksWhichItNames) {
     EXPECT_TRUE(fitsGroup(body, 71)) << describe(body);
     EXPECT_FALSE(fitsGroup(body, 70)) << describe(body);
   }
-  EXPECT_TRUE(fitsGroup(msg::Huddle{70000}, 1));
+  EXPECT_TRUE(fitsGroup(msg::FastPathMemory{70000}, 1));
 }
 
 TEST(ControlMessage, IllegalFieldsAreRejected) {

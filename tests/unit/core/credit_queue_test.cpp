@@ -68,7 +68,7 @@ TEST(CreditQueue, TheLowestNeedsNoCredit) {
 }
 
 // As many are on their way as before it stood in for anybody.
-TEST(CreditQueue, PartsOfSeveralShardsShareTheCredits) {
+TEST(CreditQueue, ChunksOfSeveralShardsShareTheCredits) {
   CreditQueue queue;
   for (std::uint32_t c = 0; c < 5; ++c) queue.push(item(2, c, 0));
   for (std::uint32_t c = 20; c < 26; ++c) queue.push(item(2, c, 1));

@@ -113,7 +113,7 @@ TEST(Layout, UpToTheLargestChunkAShardHasAtMostFour) {
 }
 
 // What a rank leaves behind is shared by all others, and everybody finds the same order.
-TEST(Layout, PartsOfAShardAreLeftToDifferentRanks) {
+TEST(Layout, ChunksOfAShardAreLeftToDifferentRanks) {
   for (const std::uint32_t n : {2u, 4u, 7u}) {
     const Layout layout(std::uint64_t{n} * 3'000'000, 4, n, Seq{1});
     const auto shard = layout.shardChunks(Rank{1});

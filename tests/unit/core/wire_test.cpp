@@ -29,7 +29,7 @@ DataHeader sample(MessageType type) {
   header.payload_checksum = 0xdeadbeef;
   header.weight = 2.5F;
   if (type == MessageType::contribution) {
-    header.witness = 0x1357;
+    header.result_digest = 0x1357;
     header.shape.numel = 1024;
     header.shape.op = ReduceOp::avg;
     header.shape.dtype = DType::bfloat16;
@@ -43,8 +43,8 @@ DataHeader sample(MessageType type) {
   }
   if (type == MessageType::piece) {
     header.flags = kMarked;
-    header.marks.front() = 0x11223344;
-    header.marks.back() = 0x55667788;
+    header.intermediates.front() = 0x11223344;
+    header.intermediates.back() = 0x55667788;
   }
   return header;
 }

@@ -35,7 +35,7 @@ Cluster::Cluster(std::uint32_t n,
   for (std::uint32_t i = 0; i < n; ++i) {
     lines_.push_back(std::make_shared<Lines>());
     EngineConfig config;
-    config.lanes = network.lanes();
+    config.transports = network.transports();
     config.versions = "test";
     config.log = [lines = lines_.back()](LogLevel, const std::string& line) {
       std::lock_guard lock(lines->mutex);

@@ -4,12 +4,12 @@
 #include <numeric>
 
 #include "engine/cluster.hpp"
-#include "engine/peers/lane_log.hpp"
+#include "engine/peers/transport_log.hpp"
 
 namespace papilio::engine::testing {
 namespace {
 
-constexpr Duration kLong = LaneLog::kStall;
+constexpr Duration kLong = TransportLog::kStall;
 
 EncodedHeader numbered(std::uint64_t seq) {
   DataHeader header;
@@ -24,7 +24,7 @@ EncodedHeader numbered(std::uint64_t seq) {
 using Numbers = std::vector<std::uint64_t>;
 
 // It goes another way.
-Numbers lacking(LaneLog& log, Time now, const LaneNote& note) {
+Numbers lacking(TransportLog& log, Time now, const TransportNote& note) {
   Numbers out;
   for (const auto& bytes : log.lacking(now, note)) {
     DataHeader header;
@@ -35,8 +35,8 @@ Numbers lacking(LaneLog& log, Time now, const LaneNote& note) {
   return out;
 }
 
-TEST(LaneLog, WhatStaysAwayIsNamedOnce) {
-  LaneLog log;
+TEST(TransportLog, WhatStaysAwayIsNamedOnce) {
+  TransportLog log;
   const Time start{1s};
   for (std::uint64_t k = 0; k < 5; ++k) log.onSent(start, numbered(k));
   EXPECT_EQ(lacking(log, start + kLong, {5, kLong}), Numbers{}) << "all is there";
@@ -46,8 +46,8 @@ TEST(LaneLog, WhatStaysAwayIsNamedOnce) {
   EXPECT_EQ(lacking(log, start + 2 * kLong, {3, 2 * kLong}), Numbers{});
 }
 
-TEST(LaneLog, AnotherDetourNeedsASignThatOneHelps) {
-  LaneLog log;
+TEST(TransportLog, AnotherDetourNeedsASignThatOneHelps) {
+  TransportLog log;
   const Time start{1s};
   log.onSent(start, numbered(0));
   EXPECT_EQ(lacking(log, start + kLong, {0, kLong}), Numbers{0});
@@ -57,8 +57,8 @@ TEST(LaneLog, AnotherDetourNeedsASignThatOneHelps) {
   EXPECT_EQ(lacking(log, start + 10 * kLong, {1, kLong}), Numbers{1});
 }
 
-TEST(LaneLog, WhatComesAfterAllIsCounted) {
-  LaneLog log;
+TEST(TransportLog, WhatComesAfterAllIsCounted) {
+  TransportLog log;
   const Time start{1s};
   for (std::uint64_t k = 0; k < 3; ++k) log.onSent(start, numbered(k));
   EXPECT_EQ(lacking(log, start + kLong, {1, kLong}), (Numbers{1, 2}));
@@ -68,13 +68,13 @@ TEST(LaneLog, WhatComesAfterAllIsCounted) {
   EXPECT_EQ(lacking(log, start + 3 * kLong, {5, kLong}), Numbers{7});
 }
 
-TEST(LaneLog, OnlyTheLastAreKnownAndNothingIsBelieved) {
-  LaneLog log;
+TEST(TransportLog, OnlyTheLastAreKnownAndNothingIsBelieved) {
+  TransportLog log;
   const Time start{1s};
   EXPECT_EQ(lacking(log, start, {9, 10s}), Numbers{}) << "more than there were";
   for (std::uint64_t k = 0; k < 100; ++k) log.onSent(start, numbered(k));
-  Numbers last(LaneLog::kMost);
-  std::iota(last.begin(), last.end(), 100 - LaneLog::kMost);
+  Numbers last(TransportLog::kMost);
+  std::iota(last.begin(), last.end(), 100 - TransportLog::kMost);
   EXPECT_EQ(lacking(log, start + kLong, {0, kLong}), last);
 }
 

@@ -171,7 +171,7 @@ TEST(Drive, ShutdownEndsIt) {
   }
 }
 
-TEST(Drive, AFailureOfTheLaneEndsTheGroupsAndNotTheDriver) {
+TEST(Drive, AFailureOfTheTransportEndsTheGroupsAndNotTheDriver) {
   Cluster cluster(2);
   std::vector<float> data(1000, 2.0F);
   Awaited call;

@@ -7,8 +7,8 @@
 
 namespace papilio::engine::testing {
 
-LaneFactory FakeNetwork::lanes() {
-  LaneFactory out;
+TransportFactory FakeNetwork::transports() {
+  TransportFactory out;
   out.transport = [this](TransportObserver& observer, ProcessId self) {
     return std::make_unique<FakeTransport>(*this, observer, self);
   };
@@ -57,7 +57,7 @@ void FakeNetwork::kill(std::size_t index) {
 
 void FakeNetwork::killUnheard(std::size_t index) {
   for (std::size_t other = 0; other < nodes_.size(); ++other) {
-    if (other != index) breakLane(other, index);
+    if (other != index) breakTransport(other, index);
   }
   std::lock_guard lock(mutex_);
   nodes_.at(index)->dead = true;
@@ -102,12 +102,12 @@ void FakeNetwork::holdControl(std::size_t from, std::size_t to, bool on) {
   flushControl();
 }
 
-void FakeNetwork::framesByLane(double share) {
+void FakeNetwork::framesByTransport(double share) {
   std::lock_guard lock(mutex_);
-  lane_share_ = share;
+  transport_share_ = share;
 }
 
-void FakeNetwork::breakLane(std::size_t index, std::size_t peer) {
+void FakeNetwork::breakTransport(std::size_t index, std::size_t peer) {
   std::lock_guard lock(mutex_);
   FakeNode& node = *nodes_.at(index);
   node.closed.insert(peer);

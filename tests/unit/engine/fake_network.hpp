@@ -23,7 +23,7 @@ struct FakeNode;
 class FakeNetwork {
  public:
   // Nodes are numbered in the order in which their lanes are opened.
-  LaneFactory lanes();
+  TransportFactory transports();
 
   // The process is gone: its peers see it end, its sends fail, nothing of it arrives any more.
   void kill(std::size_t node);
@@ -43,9 +43,9 @@ class FakeNetwork {
   // Control frames of one direction are kept back until released: one lane overtakes the other.
   void holdControl(std::size_t from, std::size_t to, bool on = true);
   // That share of the control frames goes by the data lane, drawn by chance.
-  void framesByLane(double share);
+  void framesByTransport(double share);
   // The lane breaks, the process lives.
-  void breakLane(std::size_t node, std::size_t peer);
+  void breakTransport(std::size_t node, std::size_t peer);
 
   // What becomes of each data message: how many times it arrives (0: lost), after `change` had its
   // way with a copy of the bytes. Runs under the network's lock.
@@ -107,7 +107,7 @@ class FakeNetwork {
     std::vector<std::byte> frame;
   };
   std::deque<HeldFrame> held_frames_;
-  double lane_share_ = 0;
+  double transport_share_ = 0;
   std::minstd_rand chance_{1};
   std::set<std::pair<std::size_t, std::size_t>> stalled_;
   bool offers_detours_ = false;

@@ -52,7 +52,7 @@ class FakeTransport final : public Transport {
   int eventFd() const override { return -1; }
   bool arm() override;
   Duration longestSleep() const override;
-  std::string laneName(PeerId) const override { return "fake"; }
+  std::string transportName(PeerId) const override { return "fake"; }
   bool shutdown(std::uint32_t limit_ms) override;
 
  private:
@@ -71,7 +71,7 @@ class FakeControl final : public ControlPlane {
   bool send(PeerId peer, std::span<const std::byte> frame) override;
   void onEnded(PeerId, const std::string&) override {}
   // Answered by the other's thread, unless that stands still.
-  void ping(PeerId peer, const LaneNote& note) override;
+  void ping(PeerId peer, const TransportNote& note) override;
   void shutdown(std::uint32_t limit_ms) override;
   void watch(int) override {}
   void wait(Duration max) override { sleep(max, true); }

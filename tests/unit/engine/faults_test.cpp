@@ -129,7 +129,7 @@ TEST(Dead, AStrictCollectiveNamesTheCulprit) {
 }
 
 // On a busy machine the end of a process may be there to be seen long before anybody looks.
-TEST(Dead, WhoseLaneBreaksFirstIsNotMerelyUnreachable) {
+TEST(Dead, WhoseTransportBreaksFirstIsNotMerelyUnreachable) {
   Cluster cluster(3);
   auto& round = start(cluster, 100'000, {0, 2});
   cluster.network.killUnheard(1);
@@ -145,12 +145,12 @@ TEST(Dead, WhoseLaneBreaksFirstIsNotMerelyUnreachable) {
   }
 }
 
-TEST(Dead, ABrokenLaneIsAnUnreachablePeer) {
+TEST(Dead, ABrokenTransportIsAnUnreachablePeer) {
   Cluster cluster(3, hasty());
   auto& round = start(cluster, 100'000, {0, 2});
   for (const std::size_t other : {0u, 2u}) {
-    cluster.network.breakLane(other, 1);
-    cluster.network.breakLane(1, other);
+    cluster.network.breakTransport(other, 1);
+    cluster.network.breakTransport(1, other);
   }
   for (const std::size_t k : {0u, 1u}) {
     const std::uint32_t r = k == 0 ? 0 : 2;
@@ -300,11 +300,11 @@ TEST(Teardown, APeerThatLeftIsNotWaitedForNorBlamedForDying) {
 }
 
 // A process that ends in good order closes both lanes; the end of the data lane may be seen first.
-TEST(Teardown, WhoseLaneBreaksJustBeforeItsGoodbyeHasLeft) {
+TEST(Teardown, WhoseTransportBreaksJustBeforeItsGoodbyeHasLeft) {
   Cluster cluster(3);
   auto& round = start(cluster, 50'000, {0, 1, 2});
   for (auto& each : round.pending) get(each);
-  for (const std::size_t other : {0u, 1u}) cluster.network.breakLane(other, 2);
+  for (const std::size_t other : {0u, 1u}) cluster.network.breakTransport(other, 2);
   cluster.engines[2]->shutdown();
   expectRank2Left(cluster);
 }

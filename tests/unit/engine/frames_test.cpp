@@ -59,24 +59,25 @@ TEST(FrameOrder, IsThatOfTheSenderWhateverIsFaster) {
 
 TEST(FrameOrder, WhatIsNoFrameHarmsNothing) {
   FrameOrder sender, receiver;
-  EXPECT_EQ(receiver.take(Bytes(3), Way::lane, kNothing), Taken::malformed);
-  EXPECT_EQ(receiver.take(Bytes(20, std::byte{0x7f}), Way::lane, kNothing), Taken::malformed);
+  EXPECT_EQ(receiver.take(Bytes(3), Way::transport, kNothing), Taken::malformed);
+  EXPECT_EQ(receiver.take(Bytes(20, std::byte{0x7f}), Way::transport, kNothing), Taken::malformed);
   std::uint32_t seen = 0;
   const auto deliver = [&](auto message) { seen = valueOf(message); };
-  EXPECT_EQ(receiver.take(sender.frame(bytesOf(7), Way::lane), Way::lane, deliver), Taken::yes);
+  EXPECT_EQ(receiver.take(sender.frame(bytesOf(7), Way::transport), Way::transport, deliver),
+            Taken::yes);
   EXPECT_EQ(seen, 7u);
 }
 
 TEST(FrameOrder, NotMoreThanSoManyWait) {
   FrameOrder sender, receiver;
   sender.onSent(Way::connection);  // which never comes
-  const Bytes frame = sender.frame(bytesOf(1), Way::lane);
+  const Bytes frame = sender.frame(bytesOf(1), Way::transport);
   for (std::size_t i = 0; i < FrameOrder::kMostWaiting; ++i) {
-    EXPECT_FALSE(receiver.full(Way::lane));
-    ASSERT_EQ(receiver.take(frame, Way::lane, kNothing), Taken::yes);
+    EXPECT_FALSE(receiver.full(Way::transport));
+    ASSERT_EQ(receiver.take(frame, Way::transport, kNothing), Taken::yes);
   }
-  EXPECT_TRUE(receiver.full(Way::lane));
-  EXPECT_EQ(receiver.take(frame, Way::lane, kNothing), Taken::too_many);
+  EXPECT_TRUE(receiver.full(Way::transport));
+  EXPECT_EQ(receiver.take(frame, Way::transport, kNothing), Taken::too_many);
 }
 
 // One all-gather of three nodes; whether everybody got what everybody gave.
@@ -101,7 +102,7 @@ bool gathers(Cluster& cluster, int call) {
 TEST(Frames, CollectivesDoNotCareWhichWayTheyTake) {
   Cluster cluster(3);
   for (const double share : {0.0, 0.5, 1.0, 0.1}) {
-    cluster.network.framesByLane(share);
+    cluster.network.framesByTransport(share);
     for (int call = 0; call < 50; ++call) ASSERT_TRUE(gathers(cluster, call)) << share;
   }
   for (std::size_t node = 0; node < 3; ++node) {
@@ -126,7 +127,7 @@ TEST(Frames, OneWayWaitsForTheOther) {
     }
     // Asked of its progress thread: the call has been entered.
     for (std::size_t node = 0; node < 3; ++node) cluster.stat(node, "rounds_open");
-    cluster.network.framesByLane(1.0);
+    cluster.network.framesByTransport(1.0);
   }
   EXPECT_TRUE(eventually([&] { return cluster.stat(0, "control.frames_by_lane") >= 1.0; }));
   EXPECT_EQ(pending[4].wait_for(200ms), std::future_status::timeout);
@@ -147,7 +148,7 @@ TEST(Frames, WhoseFramesDoNotComeIsGivenUp) {
     pending.push_back(strict(*cluster.groups[0], allgatherRequest(3, mine[call], theirs[call])));
     if (call > 0) continue;
     cluster.stat(0, "rounds_open");  // asked of its progress thread: the call has been entered
-    cluster.network.framesByLane(1.0);
+    cluster.network.framesByTransport(1.0);
   }
   const auto said = [&] {
     for (const auto& line : cluster.log(1)) {

@@ -38,7 +38,7 @@ TEST(Held, ContributionsAreReadInPlace) {
 
 // The last contribution to a chunk is summed in the lane's buffer, the earlier ones are copied out
 // of it. The first that node 1 sends of each chunk is damaged, whichever of the two it is.
-TEST(Held, NotLongerThanALaneHasThem) {
+TEST(Held, NotLongerThanATransportHasThem) {
   for (const std::uint32_t size : {2U, 4U}) {
     Cluster cluster(size);
     cluster.network.holdNothing();

@@ -279,7 +279,7 @@ TEST(Hostile, DuplicatesCountOnce) {
   for (int i = 0; i < 5; ++i) expectHealthy(cluster);
 }
 
-TEST(Hostile, LanesThatOvertakeEachOther) {
+TEST(Hostile, TransportsThatOvertakeEachOther) {
   Cluster cluster(3);
   for (int i = 0; i < 10; ++i) {
     const auto from = static_cast<std::size_t>(i % 3);

@@ -76,7 +76,7 @@ class InTensor : public ::testing::TestWithParam<bool> {
   Seq seq_;
 };
 
-TEST_P(InTensor, WhoStandsInForTheRootGivesWhatItHadBefore) {
+TEST_P(InTensor, ASubstituteForTheRootGivesWhatItHadBefore) {
   constexpr std::size_t kNumel = 9 * kChunk + 5;
   beginBroadcast(kNumel);
   cluster_.network.kill(kLost);

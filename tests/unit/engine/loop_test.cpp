@@ -12,11 +12,11 @@
 namespace papilio::engine::testing {
 namespace {
 
-TEST(Loop, ALaneThatDoesNotOpenIsAnErrorOfStart) {
+TEST(Loop, ATransportThatDoesNotOpenIsAnErrorOfStart) {
   FakeNetwork network;
   network.failNextOpen("no network here");
   EngineConfig config;
-  config.lanes = network.lanes();
+  config.transports = network.transports();
   try {
     Engine::start(config);
     FAIL();
@@ -46,7 +46,7 @@ TEST(Loop, ShutdownRacesWithEverything) {
   for (int i = 0; i < 30; ++i) {
     FakeNetwork network;
     EngineConfig config;
-    config.lanes = network.lanes();
+    config.transports = network.transports();
     auto engine = Engine::start(config);
     GroupConfig group;
     group.id = GroupId{1};
@@ -73,7 +73,7 @@ TEST(Loop, ShutdownRacesWithEverything) {
   }
 }
 
-TEST(Loop, AFailureOfTheLaneEndsTheGroupsAndNotTheProcess) {
+TEST(Loop, AFailureOfTheTransportEndsTheGroupsAndNotTheProcess) {
   Cluster cluster(2);
   std::vector<float> tensor(100'000, 1.0F);
   auto pending = allreduce(*cluster.groups[0], tensor, tolerant(100'000));
@@ -83,7 +83,7 @@ TEST(Loop, AFailureOfTheLaneEndsTheGroupsAndNotTheProcess) {
   EXPECT_TRUE(cluster.engines[0]->stats().empty());
   bool told = false;
   for (const auto& line : cluster.log(0))
-    told |= line.find("the lane blew up") != std::string::npos;
+    told |= line.find("the transport blew up") != std::string::npos;
   EXPECT_TRUE(told);
   // The other one sees a goodbye and goes on.
   std::vector<float> theirs(100'000, 2.0F);
@@ -153,7 +153,7 @@ TEST(Loop, ADescriptorThatCriesWolfDoesNotCostACore) {
   EXPECT_FALSE(get(pending).error);
 }
 
-TEST(Loop, ALaneThatRefusesToArmDoesNotCostACore) {
+TEST(Loop, ATransportThatRefusesToArmDoesNotCostACore) {
   Cluster cluster(2);
   cluster.network.refuseArm(0);
   cluster.engines[0]->stats();
@@ -176,7 +176,7 @@ TEST(Loop, AnIdleEngineSleeps) {
 }
 
 // The end of a process rings no doorbell: whoever waits for others has to look.
-TEST(Loop, WhoWaitsLooksAsOftenAsTheLaneWants) {
+TEST(Loop, WhoWaitsLooksAsOftenAsTheTransportWants) {
   Cluster cluster(2);
   std::vector<float> tensor(1000, 1.0F), other(1000, 3.0F);
   auto waiting = allreduce(*cluster.groups[0], tensor, tolerant(1000));

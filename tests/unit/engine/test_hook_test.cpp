@@ -84,18 +84,18 @@ TEST(TestHook, HoldsOnceInItsPhaseOfItsCollective) {
   EXPECT_EQ(fifos.said(0), "");
 }
 
-TEST(TestHook, HoldsOnceInAHuddleFromItsCollectiveOn) {
+TEST(TestHook, HoldsOnceOnTheFastPathFromItsCollectiveOn) {
   const Fifos fifos;
   TestHook hook(("claimed:3:" + fifos.path()).c_str());
   EXPECT_FALSE(hook.watches(Seq{3}));
-  hook.inHuddle(TestPhase::claimed, Seq{2});
-  hook.inHuddle(TestPhase::posted, Seq{3});
+  hook.inFastPath(TestPhase::claimed, Seq{2});
+  hook.inFastPath(TestPhase::posted, Seq{3});
   EXPECT_EQ(fifos.said(0), "");
-  auto held = std::async(std::launch::async, [&] { hook.inHuddle(TestPhase::claimed, Seq{5}); });
+  auto held = std::async(std::launch::async, [&] { hook.inFastPath(TestPhase::claimed, Seq{5}); });
   EXPECT_EQ(fifos.said(5000), "claimed\n");
   fifos.release();
   held.get();
-  hook.inHuddle(TestPhase::claimed, Seq{6});
+  hook.inFastPath(TestPhase::claimed, Seq{6});
   EXPECT_EQ(fifos.said(0), "");
 }
 

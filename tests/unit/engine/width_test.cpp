@@ -60,7 +60,7 @@ void measureWidth(std::uint32_t ranks) {
   const double reduced = residentKibibytes();
 
   const auto peers = std::ranges::count_if(cluster.groups[0]->peers(), [](const PeerInfo& peer) {
-    return peer.rank.value != 0 && peer.lane == "fake";
+    return peer.rank.value != 0 && peer.transport == "fake";
   });
   EXPECT_EQ(peers, ranks - 1);
   std::printf(

@@ -244,23 +244,23 @@ TEST_F(AttemptVote, EveryNodeMustBeReady) {
   EXPECT_EQ(plan().calls, 1U);
 }
 
-struct AttemptVerdicts : AttemptVote {
+struct AttemptDecisions : AttemptVote {
   void expectAcceptance(bool drops_nonfinite = false) const {
     EXPECT_TRUE(judgeAttempt(votes, opened, drops_nonfinite).accepted);
   }
 
   void expectRejection(bool blames_route, const ContributorSet& blamed_for_nccl,
                        bool drops_nonfinite = false) const {
-    const AttemptVerdict verdict = judgeAttempt(votes, opened, drops_nonfinite);
-    EXPECT_FALSE(verdict.accepted);
-    EXPECT_EQ(verdict.route_is_corrupt, blames_route);
-    EXPECT_EQ(verdict.nccl_is_corrupt, blamed_for_nccl);
+    const AttemptDecision decision = judgeAttempt(votes, opened, drops_nonfinite);
+    EXPECT_FALSE(decision.accepted);
+    EXPECT_EQ(decision.route_is_corrupt, blames_route);
+    EXPECT_EQ(decision.nccl_is_corrupt, blamed_for_nccl);
   }
 
   AttemptPlan opened = plan();
 };
 
-TEST_F(AttemptVerdicts, AMemberThatIsMissingOrHasFailedBlamesNothing) {
+TEST_F(AttemptDecisions, AMemberThatIsMissingOrHasFailedBlamesNothing) {
   expectAcceptance();
   votes[4].confirms = 0;
   votes[4].balance = 5;
@@ -272,17 +272,17 @@ TEST_F(AttemptVerdicts, AMemberThatIsMissingOrHasFailedBlamesNothing) {
   expectRejection(false, {});
 }
 
-TEST_F(AttemptVerdicts, ThereIsNothingToAcceptWithoutAnAttempt) {
+TEST_F(AttemptDecisions, ThereIsNothingToAcceptWithoutAnAttempt) {
   opened.calls = 0;
   expectRejection(false, {});
 }
 
-TEST_F(AttemptVerdicts, ARankOutsideThePlanHasNoSay) {
+TEST_F(AttemptDecisions, ARankOutsideThePlanHasNoSay) {
   votes.push_back({.voted = 1, .nonfinite = 1, .balance = 1});
   expectAcceptance(true);
 }
 
-TEST_F(AttemptVerdicts, TheBalancesMustAddUpToZero) {
+TEST_F(AttemptDecisions, TheBalancesMustAddUpToZero) {
   votes[0].balance = 5;
   votes[5].balance = std::uint64_t{0} - 5;
   expectAcceptance();
@@ -290,7 +290,7 @@ TEST_F(AttemptVerdicts, TheBalancesMustAddUpToZero) {
   expectRejection(true, {});
 }
 
-TEST_F(AttemptVerdicts, DifferentResultsBlameNcclWithinANodeAndTheRouteBetweenNodes) {
+TEST_F(AttemptDecisions, DifferentResultsBlameNcclWithinANodeAndTheRouteBetweenNodes) {
   votes[3].result = 1;
   expectRejection(false, setOf({3, 4}));
   votes[4].result = 1;
@@ -299,7 +299,7 @@ TEST_F(AttemptVerdicts, DifferentResultsBlameNcclWithinANodeAndTheRouteBetweenNo
   expectRejection(true, setOf({0, 1, 2}));
 }
 
-TEST_F(AttemptVerdicts, EveryNodeCanBeBlamedAtOnce) {
+TEST_F(AttemptDecisions, EveryNodeCanBeBlamedAtOnce) {
   place({0, 0, 1, 1});
   opened = plan();
   votes[0].result = 1;
@@ -307,7 +307,7 @@ TEST_F(AttemptVerdicts, EveryNodeCanBeBlamedAtOnce) {
   expectRejection(false, ContributorSet::firstN(4));
 }
 
-TEST_F(AttemptVerdicts, ASumMayDriftByItsRoundingErrorsButNoMore) {
+TEST_F(AttemptDecisions, ASumMayDriftByItsRoundingErrorsButNoMore) {
   constexpr double kRounding = 0x1p-24;
   for (const std::uint32_t rank : {0, 1, 2}) votes[rank].magnitude = 1000;
   votes[0].drift = 400;
@@ -320,13 +320,13 @@ TEST_F(AttemptVerdicts, ASumMayDriftByItsRoundingErrorsButNoMore) {
   }
 }
 
-TEST_F(AttemptVerdicts, TheDriftsOfTwoNodesDoNotCancel) {
+TEST_F(AttemptDecisions, TheDriftsOfTwoNodesDoNotCancel) {
   votes[0].drift = 1;
   votes[3].drift = -1;
   expectRejection(false, ContributorSet::firstN(5));
 }
 
-TEST_F(AttemptVerdicts, ASumOfNonfiniteOrHugeTermsCannotBeChecked) {
+TEST_F(AttemptDecisions, ASumOfNonfiniteOrHugeTermsCannotBeChecked) {
   votes[0].drift = std::nan("");
   for (const double magnitude : {std::nan(""), HUGE_VAL, 4e38}) {
     votes[1].magnitude = magnitude;
@@ -334,7 +334,7 @@ TEST_F(AttemptVerdicts, ASumOfNonfiniteOrHugeTermsCannotBeChecked) {
   }
 }
 
-TEST_F(AttemptVerdicts, NonfiniteResultsAreRejectedOnlyIfTheGroupDropsThem) {
+TEST_F(AttemptDecisions, NonfiniteResultsAreRejectedOnlyIfTheGroupDropsThem) {
   expectAcceptance(true);
   votes[2].nonfinite = 1;
   expectAcceptance(false);

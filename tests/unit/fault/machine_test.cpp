@@ -9,10 +9,10 @@ namespace {
 TEST(Machine, AResultThatDoesNotFitAnswersNothing) {
   RoundShape shape;
   shape.numel = 10;
-  const Rank maker = Layout::of(shape, 2, Seq{1}, {}, false).owner(ChunkIndex{0});
+  const Rank reducer = Layout::of(shape, 2, Seq{1}, {}, false).owner(ChunkIndex{0});
   fault::MachineConfig config;
   config.size = 2;
-  config.me = Rank{1 - maker.value};
+  config.me = Rank{1 - reducer.value};
   Machine machine(config);
   machine.begin(Time{1s}, {});
   machine.enterAllreduce(Time{1s}, Seq{1}, shape, 1h, {});
@@ -21,7 +21,7 @@ TEST(Machine, AResultThatDoesNotFitAnswersNothing) {
   right.type = MessageType::result;
   right.seq = Seq{1};
   right.schema = schemaOf(shape, config.group, config.view);
-  right.attempt = static_cast<std::uint16_t>(maker.value);
+  right.attempt = static_cast<std::uint16_t>(reducer.value);
   right.contributors = ContributorSet::firstN(2);
   right.payload_bytes = 40;
   DataHeader empty = right, of_another_model = right, of_strangers = right;
@@ -30,12 +30,12 @@ TEST(Machine, AResultThatDoesNotFitAnswersNothing) {
   of_strangers.contributors.insert(Rank{200});
 
   for (const DataHeader& wrong : {empty, of_another_model, of_strangers}) {
-    EXPECT_EQ(machine.judge(Time{1s}, maker, wrong), fault::Admission::drop);
+    EXPECT_EQ(machine.judge(Time{1s}, reducer, wrong), fault::Admission::drop);
     EXPECT_TRUE(machine.holdsInput(Seq{1}, ChunkIndex{0}))
         << "the call would return its own values";
   }
   EXPECT_EQ(machine.counters().dropped_malformed, 3u);
-  EXPECT_EQ(machine.judge(Time{1s}, maker, right), fault::Admission::apply);
+  EXPECT_EQ(machine.judge(Time{1s}, reducer, right), fault::Admission::apply);
 }
 
 TEST(Machine, AMinerSpeaksOnlyForItselfAndWithTheWeightOne) {
@@ -82,22 +82,22 @@ TEST(Machine, ACallThatIsCancelledTakesNoResult) {
 }
 
 // Else a rank that is late for the first time would be waited for as one that still compiles.
-TEST(Machine, HuddlesCountAmongTheFirstAveragesOfAShape) {
+TEST(Machine, FastPathRoundsCountAmongTheFirstAveragesOfAShape) {
   RoundShape shape;
   shape.numel = 10;
-  for (const std::uint64_t huddles : {1U, 2U}) {
+  for (const std::uint64_t attempts : {1U, 2U}) {
     Machine machine(
         {.group = {}, .me = Rank{1}, .size = 2, .options = {}, .absent = {}, .first_rounds = 100});
     machine.begin(Time{1s}, {});
-    for (std::uint64_t seq = 1; seq <= huddles; ++seq) {
-      machine.onHuddled(Time{1s}, Seq{seq}, shape, {{Time{5ms}}, {Time{6ms}}});
+    for (std::uint64_t seq = 1; seq <= attempts; ++seq) {
+      machine.onFastPathDone(Time{1s}, Seq{seq}, shape, {{Time{5ms}}, {Time{6ms}}});
     }
     EXPECT_DOUBLE_EQ(machine.members().at(Rank{1}).lag, 0.001);
-    machine.enterAllreduce(Time{1s}, Seq{huddles + 1}, shape, 1h, {});
+    machine.enterAllreduce(Time{1s}, Seq{attempts + 1}, shape, 1h, {});
     machine.control(Time{2s}, Rank{0}, msg::Ask{});
     const Effects effects = machine.takeEffects();
     const auto& status = std::get<msg::Status>(std::get<effect::SendControl>(effects.back()).body);
-    EXPECT_EQ(status.starts, huddles < 2);
+    EXPECT_EQ(status.starts, attempts < 2);
   }
 }
 

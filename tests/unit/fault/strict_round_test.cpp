@@ -250,7 +250,7 @@ TEST_F(StrictRoundTest, WhoComesLastAndIsOutvotedAccusesNobodyElse) {
   EXPECT_EQ(lastQuit().culprits, only(Rank{0}));
 }
 
-TEST_F(StrictRoundTest, WhoIsPutOutDuringABarrierCanNotFailIt) {
+TEST_F(StrictRoundTest, ARankEvictedDuringABarrierCanNotFailIt) {
   spec_ = {};
   spec_.shape.kind = OpKind::barrier;
   round_.enter(spec_, kSchema);

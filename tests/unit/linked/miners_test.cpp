@@ -85,7 +85,7 @@ TEST(Miners, AMessageLinksItsTwoEndsEvenIfTheReceiverNamesNoSender) {
   EXPECT_EQ(receive.get().peer, Rank{1});
   EXPECT_EQ(received, 7);
   EXPECT_THAT(pool.linkCounts(), ElementsAre(3, 2, 2, 1));
-  EXPECT_EQ(pool[1].group->peers()[2].lane, "tls relayed");
+  EXPECT_EQ(pool[1].group->peers()[2].transport, "tls relayed");
 }
 
 TEST(Miners, ARootedGatherLinksItsRootAndAStrictCollectiveLinksAll) {

@@ -22,15 +22,15 @@ tls::Identity invite(std::uint16_t slot, bool miner) {
 Member::Member(std::uint16_t slot, bool miner) {
   const std::string host = "host " + std::to_string(slot);
   engine::EngineConfig config;
-  config.lanes.transport = [&](engine::TransportObserver& observer, ProcessId self) {
+  config.transports.transport = [&](engine::TransportObserver& observer, ProcessId self) {
     shm::Config transport;
     transport.self = self;
     transport.host_id = host;
     transport.use = shm::Use::only;
     return shm::makeTransport(std::move(transport), observer, {});
   };
-  config.lanes.control = [&](engine::ControlObserver& observer, engine::PeerHello self,
-                             engine::DriveLock& lock) {
+  config.transports.control = [&](engine::ControlObserver& observer, engine::PeerHello self,
+                                  engine::DriveLock& lock) {
     control::Config plane;
     plane.self = std::move(self);
     plane.network = plane.self.host_id = host;

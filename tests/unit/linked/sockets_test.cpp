@@ -18,15 +18,15 @@ using Groups = std::array<std::shared_ptr<engine::Group>, 2>;
 // An engine with plain control connections.
 std::shared_ptr<engine::Engine> startEngine() {
   engine::EngineConfig config;
-  config.lanes.transport = [](engine::TransportObserver& observer, ProcessId self) {
+  config.transports.transport = [](engine::TransportObserver& observer, ProcessId self) {
     shm::Config transport;
     transport.self = self;
     transport.host_id = control::hostIdentity();
     transport.use = shm::Use::only;
     return shm::makeTransport(std::move(transport), observer, {});
   };
-  config.lanes.control = [](engine::ControlObserver& observer, engine::PeerHello self,
-                            engine::DriveLock& lock) {
+  config.transports.control = [](engine::ControlObserver& observer, engine::PeerHello self,
+                                 engine::DriveLock& lock) {
     control::Config plane;
     plane.self = std::move(self);
     plane.self.host_id = control::hostIdentity();

@@ -13,7 +13,7 @@
 #include <set>
 
 #include "shm_transport/doorbell.hpp"
-#include "shm_transport/lanes.hpp"
+#include "shm_transport/nodes.hpp"
 #include "shm_transport/segment.hpp"
 #include "shm_transport/shm_address.hpp"
 #include "timing.hpp"
@@ -55,7 +55,7 @@ void expectWhole(std::span<const std::byte> payload) {
 
 TEST(ShmPeers, AKilledSenderLeavesWholeMessagesAndNothingElse) {
   const auto before = names();
-  Lane a(1);
+  Node a(1);
   a.seen.keep = false;
   a.seen.on_message = expectWhole;
   const auto descriptors = openDescriptors();
@@ -76,8 +76,8 @@ TEST(ShmPeers, AKilledSenderLeavesWholeMessagesAndNothingElse) {
 }
 
 // What it had published when it died is read when its death is known.
-TEST(ShmPeers, LastWordsOfADeadSenderCount) {
-  Lane a(1);
+TEST(ShmPeers, LastMessagesOfADeadSenderCount) {
+  Node a(1);
   a.seen.keep = false;
   a.seen.on_message = expectWhole;
   Child child(a, Child::Role::sender);
@@ -93,7 +93,7 @@ TEST(ShmPeers, LastWordsOfADeadSenderCount) {
 }
 
 TEST(ShmPeers, TheEndOfAProcessIsReportedOnce) {
-  Lane a(1);
+  Node a(1);
   a.seen.keep = false;
   Child child(a, Child::Role::sender);
   a.transport->connect(kPeer, ProcessId{Child::kProcess}, child.address());
@@ -108,7 +108,7 @@ TEST(ShmPeers, TheEndOfAProcessIsReportedOnce) {
 
 // Memory that is held can be read when its owner is dead and the link to it is gone.
 TEST(ShmPeers, WhatIsHeldOutlivesTheDead) {
-  Lane a(1);
+  Node a(1);
   a.seen.keep = false;
   std::span<const std::byte> bytes;
   std::shared_ptr<const void> hold;
@@ -131,11 +131,11 @@ TEST(ShmPeers, WhatIsHeldOutlivesTheDead) {
 
 // A waiting thread is woken by a bell of its own; the progress thread sleeps on.
 TEST(ShmPeers, WakesTheThreadThatSleeps) {
-  Lane a(1);
-  Lane b(2);
+  Node a(1);
+  Node b(2);
   a.connect(0, b);
   b.connect(0, a);
-  const auto up = [](Lane& lane) { return lane.transport->laneName(PeerId{0}) == "shm"; };
+  const auto up = [](Node& node) { return node.transport->transportName(PeerId{0}) == "shm"; };
   ASSERT_TRUE(pump({&a, &b}, [&] { return up(a) && up(b); }));
   const auto readable = [](int fd) {
     pollfd event{fd, POLLIN, 0};
@@ -162,11 +162,11 @@ TEST(ShmPeers, WakesTheThreadThatSleeps) {
 // Where nothing is open, messages wake nobody while their sender is at work: the local rank may
 // come and read them itself. They do as soon as that one sleeps; control messages do at once.
 TEST(ShmPeers, AnIdleThreadIsWokenBeforeItsSenderSleeps) {
-  Lane a(1);
-  Lane b(2);
+  Node a(1);
+  Node b(2);
   a.connect(0, b);
   b.connect(0, a);
-  const auto up = [](Lane& lane) { return lane.transport->laneName(PeerId{0}) == "shm"; };
+  const auto up = [](Node& node) { return node.transport->transportName(PeerId{0}) == "shm"; };
   ASSERT_TRUE(pump({&a, &b}, [&] { return up(a) && up(b); }));
   const auto rung = [&] {
     pollfd event{a.transport->eventFd(), POLLIN, 0};
@@ -197,10 +197,10 @@ TEST(ShmPeers, AnIdleThreadIsWokenBeforeItsSenderSleeps) {
 }
 
 TEST(ShmPeers, SendsToAStoppedPeerWaitAndArriveWhenItGoesOn) {
-  Lane a(1);
+  Node a(1);
   Child child(a, Child::Role::receiver);
   a.transport->connect(kPeer, ProcessId{Child::kProcess}, child.address());
-  ASSERT_TRUE(pump({&a}, [&] { return a.transport->laneName(kPeer) == "shm"; }));
+  ASSERT_TRUE(pump({&a}, [&] { return a.transport->transportName(kPeer) == "shm"; }));
   child.kill(SIGSTOP);
   waitpid(child.pid(), nullptr, WUNTRACED);
   for (SendToken token = 0; token < 5; ++token) {
@@ -214,10 +214,10 @@ TEST(ShmPeers, SendsToAStoppedPeerWaitAndArriveWhenItGoesOn) {
 }
 
 TEST(ShmPeers, ShutdownDoesNotWaitForAStoppedPeer) {
-  auto a = std::make_unique<Lane>(1);
+  auto a = std::make_unique<Node>(1);
   Child child(*a, Child::Role::receiver);
   a->transport->connect(kPeer, ProcessId{Child::kProcess}, child.address());
-  ASSERT_TRUE(pump({a.get()}, [&] { return a->transport->laneName(kPeer) == "shm"; }));
+  ASSERT_TRUE(pump({a.get()}, [&] { return a->transport->transportName(kPeer) == "shm"; }));
   child.kill(SIGSTOP);
   waitpid(child.pid(), nullptr, WUNTRACED);
   ASSERT_TRUE(a->send(0, Bytes(64), Bytes(Child::kPayload), 1));
@@ -231,21 +231,21 @@ TEST(ShmPeers, ShutdownDoesNotWaitForAStoppedPeer) {
 
 // A peer that may live on still reads what is pending: its memory is not free.
 TEST(ShmPeers, PendingSendsOfALivePeerStayPending) {
-  Lane a(1), b(2);
+  Node a(1), b(2);
   a.connect(0, b);
   b.connect(0, a);
-  ASSERT_TRUE(pump({&a, &b}, [&] { return a.transport->laneName(kPeer) == "shm"; }));
+  ASSERT_TRUE(pump({&a, &b}, [&] { return a.transport->transportName(kPeer) == "shm"; }));
   ASSERT_TRUE(a.send(0, Bytes(64), Bytes(1000), 1));
   a.transport->disconnect(kPeer, false);
   for (int i = 0; i < 10; ++i) a.transport->progress();
   EXPECT_TRUE(a.seen.done.empty());
-  EXPECT_NE(a.transport->laneName(kPeer), "shm");
+  EXPECT_NE(a.transport->transportName(kPeer), "shm");
   a.transport->disconnect(kPeer, true);
   EXPECT_EQ(a.seen.done[1], std::vector<bool>{false});
 }
 
 TEST(ShmPeers, AChildOfForkHasNoneOfIt) {
-  Lane a(1), b(2);
+  Node a(1), b(2);
   a.connect(0, b);
   ASSERT_TRUE(mapped("/proc/self/maps", "memfd:papilio"));
   const pid_t child = fork();
@@ -269,17 +269,17 @@ struct Liar {
     address.nonce = segment.nonce();
   }
   Bytes joined() const { return join(address, Bytes(10, std::byte{7})); }
-  void offerTo(Lane& lane) {
+  void offerTo(Node& node) {
     slot = &segment.control().slots[5];
-    segment.control().directory[5].store(lane.process.value);
-    lane.transport->connect(kPeer, ProcessId{9}, joined());
+    segment.control().directory[5].store(node.process.value);
+    node.transport->connect(kPeer, ProcessId{9}, joined());
   }
 };
 
 void expectRefused(const Bytes& address) {
-  Lane a(1);
+  Node a(1);
   a.transport->connect(kPeer, ProcessId{9}, address);
-  EXPECT_NE(a.transport->laneName(kPeer), "shm");
+  EXPECT_NE(a.transport->transportName(kPeer), "shm");
   EXPECT_FALSE(mapped("/proc/self/maps", "liar"));
 }
 
@@ -319,20 +319,20 @@ TEST(ShmPeers, DamagedAddressesAreRefused) {
     EXPECT_FALSE(parts.own) << size;
   }
   ASSERT_TRUE(split(good).own);
-  EXPECT_EQ(split(good).other_lane.size(), 10u);
+  EXPECT_EQ(split(good).other_transport.size(), 10u);
   Bytes huge = good;
   std::memset(huge.data(), 0xff, 4);  // the other lane's length
   EXPECT_FALSE(split(huge).own);
-  EXPECT_TRUE(split(huge).other_lane.empty());
+  EXPECT_TRUE(split(huge).other_transport.empty());
 }
 
 // Each lie breaks the lane to that peer once, with a reason, and touches nothing outside.
 void expectBroken(const std::function<void(Slot&, Liar&)>& lie, const std::string& why) {
   Liar liar;
-  Lane a(1);
+  Node a(1);
   liar.offerTo(a);
   a.transport->progress();
-  ASSERT_EQ(a.transport->laneName(kPeer), "shm");
+  ASSERT_EQ(a.transport->transportName(kPeer), "shm");
   ASSERT_TRUE(a.send(0, Bytes(64), Bytes(10), 1));
   lie(*liar.slot, liar);
   for (int i = 0; i < 5; ++i) a.transport->progress();
@@ -340,10 +340,10 @@ void expectBroken(const std::function<void(Slot&, Liar&)>& lie, const std::strin
   EXPECT_NE(a.seen.errors[0].second.find(why), std::string::npos) << a.seen.errors[0].second;
   EXPECT_EQ(a.seen.received, 0u);
   EXPECT_TRUE(a.seen.done.empty()) << "it may still read what is pending";
-  EXPECT_NE(a.transport->laneName(kPeer), "shm");
+  EXPECT_NE(a.transport->transportName(kPeer), "shm");
 }
 
-TEST(ShmPeers, LiesBreakOnlyTheLiarsLane) {
+TEST(ShmPeers, LiesBreakOnlyTheLiarsTransport) {
   const auto publish = [](Slot& slot, std::uint32_t header, std::uint64_t offset,
                           std::uint32_t bytes) {
     slot.ring[0].header_bytes = header;
@@ -365,7 +365,7 @@ TEST(ShmPeers, LiesBreakOnlyTheLiarsLane) {
 
 TEST(ShmPeers, AnHonestEntryOfTheSameFormIsRead) {
   Liar liar;
-  Lane a(1);
+  Node a(1);
   liar.offerTo(a);
   a.transport->progress();
   std::byte* data = liar.segment.take(4096);

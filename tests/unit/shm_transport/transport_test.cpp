@@ -8,7 +8,7 @@
 #include <fstream>
 #include <thread>
 
-#include "shm_transport/lanes.hpp"
+#include "shm_transport/nodes.hpp"
 #include "shm_transport/segment.hpp"
 #include "timing.hpp"
 
@@ -19,14 +19,15 @@ using papilio::testing::allowedTime;
 
 constexpr std::size_t kChunk = 256 * 1024;
 
-bool connected(Lane& a, Lane& b) {
+bool connected(Node& a, Node& b) {
   return pump({&a, &b}, [&] {
-    return a.transport->laneName(PeerId{0}) == "shm" && b.transport->laneName(PeerId{0}) == "shm";
+    return a.transport->transportName(PeerId{0}) == "shm" &&
+           b.transport->transportName(PeerId{0}) == "shm";
   });
 }
 
 TEST(ShmTransport, MessagesOfAllSizesArriveIntactAndInOrder) {
-  Lane a(1), b(2);
+  Node a(1), b(2);
   a.connect(0, b);
   b.connect(0, a);
   ASSERT_TRUE(connected(a, b));
@@ -51,7 +52,7 @@ TEST(ShmTransport, MessagesOfAllSizesArriveIntactAndInOrder) {
 }
 
 TEST(ShmTransport, MemoryOfASendIsNotFreeBeforeItWasTaken) {
-  Lane a(1), b(2);
+  Node a(1), b(2);
   a.connect(0, b);
   b.connect(0, a);
   ASSERT_TRUE(connected(a, b));
@@ -63,11 +64,11 @@ TEST(ShmTransport, MemoryOfASendIsNotFreeBeforeItWasTaken) {
 }
 
 TEST(ShmTransport, ManyMessagesAmongFour) {
-  std::vector<std::unique_ptr<Lane>> lanes;
-  std::vector<Lane*> all;
+  std::vector<std::unique_ptr<Node>> nodes;
+  std::vector<Node*> all;
   for (std::uint64_t i = 0; i < 4; ++i) {
-    lanes.push_back(std::make_unique<Lane>(i + 1));
-    all.push_back(lanes.back().get());
+    nodes.push_back(std::make_unique<Node>(i + 1));
+    all.push_back(nodes.back().get());
   }
   for (std::uint32_t i = 0; i < 4; ++i) {
     for (std::uint32_t k = 0; k < 4; ++k) {
@@ -86,15 +87,15 @@ TEST(ShmTransport, ManyMessagesAmongFour) {
       if (n % 50 == 0) all[i]->transport->progress();
     }
   }
-  const auto finished = [&](const Lane* lane) { return lane->seen.done.size() == 3 * kEach; };
+  const auto finished = [&](const Node* node) { return node->seen.done.size() == 3 * kEach; };
   ASSERT_TRUE(pump(all, [&] { return std::all_of(all.begin(), all.end(), finished); }));
   std::uint64_t other = 0;
   std::uint64_t received = 0;
-  for (const auto* lane : all) {
-    other += lane->other->sent;
-    received += lane->seen.received;
-    EXPECT_TRUE(lane->seen.errors.empty());
-    for (const auto& message : lane->seen.messages) {
+  for (const auto* node : all) {
+    other += node->other->sent;
+    received += node->seen.received;
+    EXPECT_TRUE(node->seen.errors.empty());
+    for (const auto& message : node->seen.messages) {
       const auto seed = static_cast<unsigned>(message.payload.size() - 1000);
       ASSERT_EQ(message.payload, pattern(message.payload.size(), seed));
       ASSERT_EQ(message.header, pattern(70, seed));
@@ -106,7 +107,7 @@ TEST(ShmTransport, ManyMessagesAmongFour) {
 
 // Also what the receiver has not looked at when it hears of the end.
 TEST(ShmTransport, WhatADeadProcessHadSentArrives) {
-  Lane taker(1), dead(2);
+  Node taker(1), dead(2);
   dead.connect(0, taker);
   taker.connect(0, dead);
   ASSERT_TRUE(connected(taker, dead));
@@ -117,7 +118,7 @@ TEST(ShmTransport, WhatADeadProcessHadSentArrives) {
 }
 
 TEST(ShmTransport, AHeldPayloadStaysAndHoldsWhatCameLater) {
-  Lane a(1), b(2);
+  Node a(1), b(2);
   a.connect(0, b);
   b.connect(0, a);
   ASSERT_TRUE(connected(a, b));
@@ -148,7 +149,7 @@ TEST(ShmTransport, AHeldPayloadStaysAndHoldsWhatCameLater) {
 }
 
 TEST(ShmTransport, ControlMessagesTakeTheRingAndLeaveRoomInIt) {
-  Lane a(1), b(2), far(3, Use::near, "elsewhere");
+  Node a(1), b(2), far(3, Use::near, "elsewhere");
   a.connect(0, b);
   b.connect(0, a);
   a.connect(1, far);
@@ -175,27 +176,27 @@ TEST(ShmTransport, ControlMessagesTakeTheRingAndLeaveRoomInIt) {
   EXPECT_TRUE(a.seen.errors.empty() && b.seen.errors.empty());
 }
 
-TEST(ShmTransport, TheOtherLaneServesWhatCanNotBeReached) {
-  Lane a(1), far(2, Use::near, "elsewhere");
+TEST(ShmTransport, TheOtherTransportServesWhatCanNotBeReached) {
+  Node a(1), far(2, Use::near, "elsewhere");
   a.connect(0, far);
   EXPECT_EQ(a.other->connected[PeerId{0}], Bytes(10, std::byte{7})) << "its own address";
-  EXPECT_EQ(a.transport->laneName(PeerId{0}), "other");
+  EXPECT_EQ(a.transport->transportName(PeerId{0}), "other");
   EXPECT_TRUE(a.send(0, Bytes(64), Bytes(1000), 1));
   EXPECT_EQ(a.other->sent, 1u);
 
-  Lane near(3);
+  Node near(3);
   a.connect(1, near);
   EXPECT_TRUE(a.send(1, Bytes(64), Bytes(1000), 2)) << "it has not mapped us yet";
   EXPECT_EQ(a.other->sent, 2u);
   near.connect(0, a);
-  ASSERT_TRUE(pump({&a, &near}, [&] { return a.transport->laneName(PeerId{1}) == "shm"; }));
+  ASSERT_TRUE(pump({&a, &near}, [&] { return a.transport->transportName(PeerId{1}) == "shm"; }));
   const Bytes heap(1000);  // not in the arena
   EXPECT_TRUE(a.transport->send(PeerId{1}, heap, heap, 3));
   EXPECT_EQ(a.other->sent, 3u);
 }
 
-TEST(ShmTransport, TheEndOfTheOtherLaneIsNotThatOfAPeerThatSharesMemory) {
-  Lane a(1), b(2), far(3, Use::near, "elsewhere");
+TEST(ShmTransport, TheEndOfTheOtherTransportIsNotThatOfAPeerThatSharesMemory) {
+  Node a(1), b(2), far(3, Use::near, "elsewhere");
   a.other->holds = true;
   a.connect(0, b);
   a.connect(1, far);
@@ -214,32 +215,32 @@ TEST(ShmTransport, TheEndOfTheOtherLaneIsNotThatOfAPeerThatSharesMemory) {
   EXPECT_EQ(a.seen.errors[0], std::pair(PeerId{1}, std::string("it broke")));
 }
 
-TEST(ShmTransport, WithoutTheOtherLanePeersOfTheHostStay) {
-  Lane a(1, Use::near, "here", false), b(2, Use::near, "here", false), far(3, Use::near, "there");
+TEST(ShmTransport, WithoutTheOtherTransportPeersOfTheHostStay) {
+  Node a(1, Use::near, "here", false), b(2, Use::near, "here", false), far(3, Use::near, "there");
   a.connect(0, b);
   a.connect(1, far);
   b.connect(0, a);
   EXPECT_TRUE(a.send(0, Bytes(64), pattern(1000, 5), 1));
   ASSERT_TRUE(pump({&a, &b}, [&] { return b.seen.received == 1 && !a.seen.errors.empty(); }));
-  EXPECT_EQ(a.transport->laneName(PeerId{0}), "shm");
+  EXPECT_EQ(a.transport->transportName(PeerId{0}), "shm");
   EXPECT_TRUE(b.seen.errors.empty());
   ASSERT_EQ(a.seen.errors.size(), 1u);
   EXPECT_EQ(a.seen.errors[0].first, PeerId{1});
   EXPECT_NE(a.seen.errors[0].second.find("another host"), std::string::npos);
   EXPECT_NE(a.seen.errors[0].second.find("it does not open"), std::string::npos);
-  EXPECT_THROW(Lane(4, Use::never, "here", false), std::runtime_error);
+  EXPECT_THROW(Node(4, Use::never, "here", false), std::runtime_error);
 }
 
-TEST(ShmTransport, APeerThatMapsNobodyAndHasNoOtherLaneIsAnError) {
-  Lane a(1, Use::near, "here", false, std::chrono::milliseconds(30)), b(2);
+TEST(ShmTransport, APeerThatMapsNobodyAndHasNoOtherTransportIsAnError) {
+  Node a(1, Use::near, "here", false, std::chrono::milliseconds(30)), b(2);
   a.connect(0, b);
   EXPECT_TRUE(a.send(0, Bytes(64), Bytes(1000), 1));
   ASSERT_TRUE(pump({&a, &b}, [&] { return !a.seen.errors.empty(); }));
   EXPECT_NE(a.seen.errors[0].second.find("has not mapped"), std::string::npos);
 }
 
-TEST(ShmTransport, WithAProcessThatHasNoSegmentTheOtherLaneIsUsed) {
-  Lane with(1), without(2, Use::never);
+TEST(ShmTransport, WithAProcessThatHasNoSegmentTheOtherTransportIsUsed) {
+  Node with(1), without(2, Use::never);
   with.connect(0, without);
   without.connect(0, with);
   EXPECT_EQ(with.other->connected[PeerId{0}], Bytes(10, std::byte{7}));
@@ -252,31 +253,31 @@ TEST(ShmTransport, WithAProcessThatHasNoSegmentTheOtherLaneIsUsed) {
 
 // With a segment or without: one thread wakes for the other lane, and while that is in use it is
 // the one that waits for a collective.
-TEST(ShmTransport, TheOtherLaneWakesOneThread) {
+TEST(ShmTransport, TheOtherTransportWakesOneThread) {
   const auto readable = [](int fd) {
     pollfd event{fd, POLLIN, 0};
     return poll(&event, 1, 0) == 1;
   };
   for (const Use use : {Use::never, Use::near}) {
-    Lane lane(1, use);
-    auto& transport = *lane.transport;
+    Node node(1, use);
+    auto& transport = *node.transport;
     for (const bool waiter : {false, true, true, false}) {
       ASSERT_TRUE(waiter ? transport.armWaiter() : transport.arm());
       EXPECT_FALSE(readable(transport.eventFd()) || readable(transport.waiterFd()));
-      const auto before = lane.other->stirred;
-      lane.other->stir();
+      const auto before = node.other->stirred;
+      node.other->stir();
       EXPECT_EQ(readable(transport.waiterFd()), waiter);
       EXPECT_EQ(readable(transport.eventFd()), !waiter);
       transport.progress();
-      EXPECT_EQ(lane.other->stirred, before + 1);
+      EXPECT_EQ(node.other->stirred, before + 1);
     }
   }
 }
 
 // It is left alone while it has nothing, and not forgotten while shared memory keeps both sides
 // busy.
-TEST(ShmTransport, TheOtherLaneIsServedWhenItStirs) {
-  Lane a(1), b(2);
+TEST(ShmTransport, TheOtherTransportIsServedWhenItStirs) {
+  Node a(1), b(2);
   a.connect(0, b);
   b.connect(0, a);
   ASSERT_TRUE(connected(a, b));
@@ -300,7 +301,7 @@ TEST(ShmTransport, TheOtherLaneIsServedWhenItStirs) {
 }
 
 TEST(ShmTransport, SharedMemoryOnlySendsWhatWaitedAndNamesWhoCanNotBeReached) {
-  Lane a(1, Use::only), b(2, Use::only), far(3, Use::only, "elsewhere");
+  Node a(1, Use::only), b(2, Use::only), far(3, Use::only, "elsewhere");
   a.connect(0, b);
   EXPECT_TRUE(a.send(0, Bytes(64), pattern(1000, 5), 1));
   b.connect(0, a);
@@ -317,18 +318,18 @@ TEST(ShmTransport, SharedMemoryOnlySendsWhatWaitedAndNamesWhoCanNotBeReached) {
 // Two threads that sleep on their descriptors: a lost wake-up would stall it.
 TEST(ShmTransport, NoWakeUpIsLost) {
   constexpr std::uint64_t kRounds = 20'000;
-  Lane a(1), b(2);
+  Node a(1), b(2);
   a.connect(0, b);
   b.connect(0, a);
   ASSERT_TRUE(connected(a, b));
   a.seen.keep = b.seen.keep = false;
-  const auto play = [](Lane& lane, bool serves) {
+  const auto play = [](Node& node, bool serves) {
     for (std::uint64_t n = 0; n < kRounds; ++n) {
-      if (serves) lane.send(0, Bytes(64), Bytes(8), n);
-      if (!pump({&lane}, [&] { return lane.seen.received > n; })) return false;
-      if (!serves) lane.send(0, Bytes(64), Bytes(8), n);
+      if (serves) node.send(0, Bytes(64), Bytes(8), n);
+      if (!pump({&node}, [&] { return node.seen.received > n; })) return false;
+      if (!serves) node.send(0, Bytes(64), Bytes(8), n);
     }
-    return pump({&lane}, [&] { return lane.seen.done.size() == kRounds; });
+    return pump({&node}, [&] { return node.seen.done.size() == kRounds; });
   };
   bool second = false;
   std::thread other([&] { second = play(b, false); });
@@ -379,7 +380,7 @@ std::uint64_t residentShared() {
 
 // 256 MiB through other blocks each time: what was read does not stay resident here.
 TEST(ShmTransport, PagesOfPeersDoNotPileUp) {
-  Lane a(1), b(2);
+  Node a(1), b(2);
   a.connect(0, b);
   b.connect(0, a);
   ASSERT_TRUE(connected(a, b));

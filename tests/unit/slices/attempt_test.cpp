@@ -43,12 +43,12 @@ struct Scenario {
     return workload.emplace(simulation.cluster, std::move(calls), values, random());
   }
 
-  fault::AttemptVerdict runAndJudge(bool drops_nonfinite = false) {
+  fault::AttemptDecision runAndJudge(bool drops_nonfinite = false) {
     outcomes = simulation.run({&*workload});
     return judgeBatch(0, drops_nonfinite);
   }
 
-  fault::AttemptVerdict judgeBatch(std::size_t index, bool drops_nonfinite = false) const {
+  fault::AttemptDecision judgeBatch(std::size_t index, bool drops_nonfinite = false) const {
     std::vector<Totals> totals;
     for (const auto& outcome : outcomes) {
       if (outcome.state != State::finished) throw std::logic_error("a rank has not finished");
@@ -212,9 +212,9 @@ TEST(Attempt, NonfiniteResultsAreRejectedOnRequestAndBlameNobody) {
   forEachSeed({{1, 1}, {2, 3}}, 4, [](const NodeSizes& sizes, std::uint64_t seed) {
     Scenario scenario(sizes, seed);
     scenario.prepare({{kFloatingTypes[seed % 4], 500}}, Values::special);
-    const fault::AttemptVerdict verdict = scenario.runAndJudge(true);
-    EXPECT_FALSE(verdict.accepted || verdict.route_is_corrupt);
-    EXPECT_TRUE(verdict.nccl_is_corrupt.empty());
+    const fault::AttemptDecision decision = scenario.runAndJudge(true);
+    EXPECT_FALSE(decision.accepted || decision.route_is_corrupt);
+    EXPECT_TRUE(decision.nccl_is_corrupt.empty());
     scenario.prepare({{kFloatingTypes[seed % 4], 500}}, Values::random);
     EXPECT_TRUE(scenario.runAndJudge(true).accepted);
   });
@@ -240,11 +240,11 @@ void expectRouteIsBlamed(const Spoil& spoil) {
       other = intact;
     };
     scenario.prepare(randomCalls(scenario.random, 6 * scenario.stripe_bytes / 2), Values::random);
-    const fault::AttemptVerdict verdict = scenario.runAndJudge();
+    const fault::AttemptDecision decision = scenario.runAndJudge();
     ASSERT_TRUE(fired);
-    EXPECT_FALSE(verdict.accepted);
-    EXPECT_TRUE(verdict.route_is_corrupt);
-    EXPECT_TRUE(verdict.nccl_is_corrupt.empty());
+    EXPECT_FALSE(decision.accepted);
+    EXPECT_TRUE(decision.route_is_corrupt);
+    EXPECT_TRUE(decision.nccl_is_corrupt.empty());
   });
 }
 
@@ -289,11 +289,11 @@ void expectNcclIsBlamed(Workload::Tamper Workload::* collective,
     workload.*collective = [&](Rank rank, const Elements& output) {
       if (rank == victim && !std::exchange(fired, true)) spoil(scenario, output);
     };
-    const fault::AttemptVerdict verdict = scenario.runAndJudge();
+    const fault::AttemptDecision decision = scenario.runAndJudge();
     ASSERT_TRUE(fired);
-    EXPECT_FALSE(verdict.accepted);
-    EXPECT_FALSE(verdict.route_is_corrupt);
-    EXPECT_EQ(verdict.nccl_is_corrupt, scenario.nodeOf(victim));
+    EXPECT_FALSE(decision.accepted);
+    EXPECT_FALSE(decision.route_is_corrupt);
+    EXPECT_EQ(decision.nccl_is_corrupt, scenario.nodeOf(victim));
   });
 }
 

@@ -321,8 +321,8 @@ std::string Workload::findUnequalResult() const {
   return "";
 }
 
-fault::AttemptVerdict judge(const Cluster& cluster, const std::vector<Totals>& totals,
-                            bool drops_nonfinite) {
+fault::AttemptDecision judge(const Cluster& cluster, const std::vector<Totals>& totals,
+                             bool drops_nonfinite) {
   fault::Votes votes;
   for (const Totals& found : totals) {
     votes.push_back({.voted = 1,

@@ -101,7 +101,7 @@ class Workload {
 };
 
 // What the ranks would decide after they have found these totals.
-fault::AttemptVerdict judge(const Cluster& cluster, const std::vector<Totals>& totals,
-                            bool drops_nonfinite = false);
+fault::AttemptDecision judge(const Cluster& cluster, const std::vector<Totals>& totals,
+                             bool drops_nonfinite = false);
 
 }  // namespace papilio::slices::testing

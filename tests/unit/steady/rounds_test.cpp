@@ -11,7 +11,7 @@
 #include <vector>
 
 #include "engine/engine.hpp"
-#include "process_group/lanes.hpp"
+#include "process_group/transports.hpp"
 #include "steady/allocations.hpp"
 
 namespace papilio {
@@ -35,8 +35,8 @@ std::vector<Member> team(fault::Mode mode, bool near) {
   std::vector<std::string> records;
   for (Member& member : members) {
     engine::EngineConfig config;
-    config.lanes =
-        pg::lanes({"shm", control::overLoopback(), {}, "steady"}, [](const std::string&) {});
+    config.transports =
+        pg::transports({"shm", control::overLoopback(), {}, "steady"}, [](const std::string&) {});
     config.log = [](engine::LogLevel, const std::string&) {};
     member.engine = engine::Engine::start(std::move(config));
     records.push_back(member.engine->localRecord());
@@ -87,9 +87,10 @@ bool average(Member& member, std::vector<float>& data, bool awaited) {
 // Allocations of all ranks together in each of `windows` runs of so many rounds.
 std::vector<std::uint64_t> measure(std::vector<Member>& members, std::size_t numel, bool awaited,
                                    int windows, int rounds) {
-  std::vector<std::uint64_t> marks;
-  marks.reserve(static_cast<std::size_t>(windows) + 1);
-  std::barrier meet(kRanks, [&marks]() noexcept { marks.push_back(testing::allocations()); });
+  std::vector<std::uint64_t> intermediates;
+  intermediates.reserve(static_cast<std::size_t>(windows) + 1);
+  std::barrier meet(
+      kRanks, [&intermediates]() noexcept { intermediates.push_back(testing::allocations()); });
   std::atomic<int> wrong{0};
   {
     std::vector<std::jthread> ranks;
@@ -112,7 +113,8 @@ std::vector<std::uint64_t> measure(std::vector<Member>& members, std::size_t num
   }
   EXPECT_EQ(wrong, 0) << "rounds";
   std::vector<std::uint64_t> out;
-  for (std::size_t k = 1; k < marks.size(); ++k) out.push_back(marks[k] - marks[k - 1]);
+  for (std::size_t k = 1; k < intermediates.size(); ++k)
+    out.push_back(intermediates[k] - intermediates[k - 1]);
   return out;
 }
 
@@ -137,7 +139,7 @@ void expectNoAllocation(fault::Mode mode, bool near = false) {
 
 TEST(SteadyRounds, AllocateNothing) { expectNoAllocation(fault::Mode::bounded); }
 TEST(SlowSteadyRounds, NeitherWhereAllGetTheSame) { expectNoAllocation(fault::Mode::consistent); }
-TEST(SlowSteadyRounds, NorInHuddles) { expectNoAllocation(fault::Mode::consistent, true); }
+TEST(SlowSteadyRounds, NorOnTheFastPath) { expectNoAllocation(fault::Mode::consistent, true); }
 
 }  // namespace
 }  // namespace papilio

@@ -3,7 +3,7 @@
 
 #include <cstdlib>
 
-#include "ucx_transport/lanes.hpp"
+#include "ucx_transport/nodes.hpp"
 #include "ucx_transport/talk.hpp"
 
 int main(int argc, char** argv) {

@@ -13,7 +13,7 @@
 #include <sstream>
 
 #include "timing.hpp"
-#include "ucx_transport/lanes.hpp"
+#include "ucx_transport/nodes.hpp"
 
 namespace papilio::ucx::testing {
 namespace {
@@ -31,37 +31,37 @@ std::size_t mostOf(const std::string& buffer) {
 
 // A parent with data both ways to a child.
 struct Pair {
-  Lane lane{1};
-  Child child{lane};
+  Node node{1};
+  Child child{node};
   SendToken next = 0;
 
   Pair() {
-    lane.seen.keep = false;
-    lane.transport->connect(PeerId{0}, ProcessId{Child::kProcess}, child.address());
+    node.seen.keep = false;
+    node.transport->connect(PeerId{0}, ProcessId{Child::kProcess}, child.address());
   }
   // At most `window` messages: one that a quick reader takes at once is never open.
   void fill(std::size_t window) {
-    for (std::size_t i = 0; i < window && lane.open() < window; ++i) {
-      if (lane.send(0, Bytes(64), Bytes(kChunk), next)) ++next;
+    for (std::size_t i = 0; i < window && node.open() < window; ++i) {
+      if (node.send(0, Bytes(64), Bytes(kChunk), next)) ++next;
     }
   }
   // More than the sockets hold, however far the kernel has let them grow.
   void clog() {
     const std::size_t bytes = mostOf("tcp_rmem") + mostOf("tcp_wmem");
-    for (std::size_t i = 0; i < bytes / kChunk + 16; ++i) fill(lane.open() + 1);
+    for (std::size_t i = 0; i < bytes / kChunk + 16; ++i) fill(node.open() + 1);
   }
   bool flowing() {
     fill(8);
-    return pump({&lane}, [&] {
+    return pump({&node}, [&] {
       fill(8);
-      return lane.seen.received >= 8 && next >= 24 && lane.stat("bytes.stream.lent") > 0;
+      return node.seen.received >= 8 && next >= 24 && node.stat("bytes.stream.lent") > 0;
     });
   }
 };
 
 TEST(Killed, WithDataBothWaysEverySendCompletesOnce) {
   {
-    Lane warm(9);
+    Node warm(9);
   }
   const auto before = openDescriptors();
   for (int i = 0; i < 5; ++i) {
@@ -69,17 +69,17 @@ TEST(Killed, WithDataBothWaysEverySendCompletesOnce) {
     ASSERT_TRUE(pair.flowing());
     pair.fill(16);
     pair.child.kill(SIGKILL);
-    ASSERT_TRUE(pump({&pair.lane},
-                     [&] { return !pair.lane.seen.errors.empty() && pair.lane.open() == 0; }));
-    EXPECT_EQ(pair.lane.seen.errors.size(), 1u);
-    EXPECT_EQ(pair.lane.seen.done.size(), pair.next);
-    EXPECT_EQ(pair.lane.seen.errors[0].first, PeerId{0});
-    for (const auto& [token, times] : pair.lane.seen.done) EXPECT_EQ(times, 1);
-    EXPECT_FALSE(pair.lane.send(0, Bytes(64), Bytes(10), 100'000));
-    pair.lane.transport->disconnect(PeerId{0}, true);  // what the engine does a moment later
-    for (int k = 0; k < 100; ++k) pair.lane.transport->progress();
-    EXPECT_EQ(pair.lane.seen.errors.size(), 1u) << "once";
-    EXPECT_TRUE(pair.lane.transport->shutdown(2000));
+    ASSERT_TRUE(pump({&pair.node},
+                     [&] { return !pair.node.seen.errors.empty() && pair.node.open() == 0; }));
+    EXPECT_EQ(pair.node.seen.errors.size(), 1u);
+    EXPECT_EQ(pair.node.seen.done.size(), pair.next);
+    EXPECT_EQ(pair.node.seen.errors[0].first, PeerId{0});
+    for (const auto& [token, times] : pair.node.seen.done) EXPECT_EQ(times, 1);
+    EXPECT_FALSE(pair.node.send(0, Bytes(64), Bytes(10), 100'000));
+    pair.node.transport->disconnect(PeerId{0}, true);  // what the engine does a moment later
+    for (int k = 0; k < 100; ++k) pair.node.transport->progress();
+    EXPECT_EQ(pair.node.seen.errors.size(), 1u) << "once";
+    EXPECT_TRUE(pair.node.transport->shutdown(2000));
   }
   EXPECT_EQ(openDescriptors(), before);
 }
@@ -89,22 +89,22 @@ TEST(Killed, KnownFirstByTheControlPlane) {
   ASSERT_TRUE(pair.flowing());
   pair.fill(16);
   pair.child.kill(SIGKILL);
-  pair.lane.transport->disconnect(PeerId{0}, true);
-  ASSERT_TRUE(pump({&pair.lane}, [&] { return pair.lane.open() == 0; }));
-  for (const auto& [token, times] : pair.lane.seen.done) EXPECT_EQ(times, 1);
-  EXPECT_TRUE(pair.lane.transport->shutdown(2000));
+  pair.node.transport->disconnect(PeerId{0}, true);
+  ASSERT_TRUE(pump({&pair.node}, [&] { return pair.node.open() == 0; }));
+  for (const auto& [token, times] : pair.node.seen.done) EXPECT_EQ(times, 1);
+  EXPECT_TRUE(pair.node.transport->shutdown(2000));
 }
 
 TEST(Killed, TheOthersGoOn) {
   Pair pair;
-  Lane other(3);
-  pair.lane.connect(1, other);
-  other.connect(0, pair.lane);
+  Node other(3);
+  pair.node.connect(1, other);
+  other.connect(0, pair.node);
   ASSERT_TRUE(pair.flowing());
   pair.child.kill(SIGKILL);
-  ASSERT_TRUE(pump({&pair.lane, &other}, [&] { return !pair.lane.seen.errors.empty(); }));
-  ASSERT_TRUE(pair.lane.send(1, Bytes(64), Bytes(kChunk), 200'000));
-  ASSERT_TRUE(pump({&pair.lane, &other}, [&] { return other.seen.received == 1; }));
+  ASSERT_TRUE(pump({&pair.node, &other}, [&] { return !pair.node.seen.errors.empty(); }));
+  ASSERT_TRUE(pair.node.send(1, Bytes(64), Bytes(kChunk), 200'000));
+  ASSERT_TRUE(pump({&pair.node, &other}, [&] { return other.seen.received == 1; }));
 }
 
 TEST(Stopped, ProgressDoesNotBlockAndTheRestIsSentLater) {
@@ -113,20 +113,20 @@ TEST(Stopped, ProgressDoesNotBlockAndTheRestIsSentLater) {
   pair.child.kill(SIGSTOP);
   // Its socket buffers fill; sends stay open, and every call still returns at once.
   pair.clog();
-  pump({&pair.lane}, [] { return false; }, 300ms);
-  EXPECT_GT(pair.lane.open(), 0u);
+  pump({&pair.node}, [] { return false; }, 300ms);
+  EXPECT_GT(pair.node.open(), 0u);
   const auto begin = std::chrono::steady_clock::now();
-  for (int i = 0; i < 1000; ++i) pair.lane.transport->progress();
+  for (int i = 0; i < 1000; ++i) pair.node.transport->progress();
   EXPECT_LT(std::chrono::steady_clock::now() - begin, allowedTime(2s));
-  EXPECT_TRUE(pair.lane.seen.errors.empty()) << "a stop is no death";
+  EXPECT_TRUE(pair.node.seen.errors.empty()) << "a stop is no death";
   pair.child.kill(SIGCONT);
-  ASSERT_TRUE(pump({&pair.lane}, [&] { return pair.lane.open() == 0; }));
-  for (const auto& [token, times] : pair.lane.seen.done) EXPECT_EQ(times, 1);
+  ASSERT_TRUE(pump({&pair.node}, [&] { return pair.node.open() == 0; }));
+  for (const auto& [token, times] : pair.node.seen.done) EXPECT_EQ(times, 1);
 }
 
 TEST(Stopped, ShutdownIsBounded) {
   {
-    Lane warm(9);
+    Node warm(9);
   }
   const auto before = openDescriptors();
   {
@@ -134,12 +134,12 @@ TEST(Stopped, ShutdownIsBounded) {
     ASSERT_TRUE(pair.flowing());
     pair.child.kill(SIGSTOP);
     pair.clog();
-    ASSERT_GT(pair.lane.open(), 0u);
+    ASSERT_GT(pair.node.open(), 0u);
     const auto begin = std::chrono::steady_clock::now();
-    EXPECT_TRUE(pair.lane.transport->shutdown(1000));
+    EXPECT_TRUE(pair.node.transport->shutdown(1000));
     EXPECT_LT(std::chrono::steady_clock::now() - begin, allowedTime(1500ms));
-    EXPECT_EQ(pair.lane.open(), 0u);
-    pair.lane.transport.reset();
+    EXPECT_EQ(pair.node.open(), 0u);
+    pair.node.transport.reset();
     EXPECT_LT(std::chrono::steady_clock::now() - begin, allowedTime(2s));
   }
   EXPECT_EQ(openDescriptors(), before);
@@ -215,7 +215,7 @@ class Stranger {
 };
 
 TEST(Port, GarbageLeavesNoTraceAndTrafficGoesOn) {
-  Lane a(1), b(2);
+  Node a(1), b(2);
   a.connect(0, b);
   b.connect(0, a);
   a.seen.keep = b.seen.keep = false;

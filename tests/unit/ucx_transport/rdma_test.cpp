@@ -7,8 +7,8 @@
 #include <fstream>
 #include <optional>
 
-#include "ucx_transport/lanes.hpp"
 #include "ucx_transport/mock_fabric.hpp"
+#include "ucx_transport/nodes.hpp"
 
 namespace papilio::ucx::testing {
 namespace {
@@ -72,8 +72,8 @@ class Rdma : public ::testing::Test {
   void start() { start(config(1), config(2)); }
 
   bool until(const std::function<bool()>& done) { return pump({&*a, &*b}, done); }
-  bool reaches(const std::string& lane) {
-    return until([&] { return a->transport->laneName(PeerId{0}) == lane; });
+  bool reaches(const std::string& node) {
+    return until([&] { return a->transport->transportName(PeerId{0}) == node; });
   }
 
   // Every message arrives once and intact, and every send completes once.
@@ -120,7 +120,7 @@ class Rdma : public ::testing::Test {
   engine::Route route{"lo", "127.0.0.1"};  // a peer with a route counts as remote
   std::vector<std::string> warnings;
   std::vector<Bytes> sent;
-  std::optional<Lane> a, b;
+  std::optional<Node> a, b;
 };
 
 TEST_F(Rdma, ActivePortsAreUsedByDefault) {
@@ -232,7 +232,7 @@ TEST_F(Rdma, AJobOnOneHostOpensNoCard) {
 }
 
 TEST_F(Rdma, CardsOpenBeforeTheFirstHandshake) {
-  const Lane lane(config(1));
+  const Node node(config(1));
   EXPECT_EQ(fabric->devices, "card0:1,card1:1");
 }
 
@@ -285,7 +285,7 @@ TEST_F(Rdma, ReportsPeersWithoutCardsOnce) {
   std::filesystem::remove_all(root);
   start(first, config(2));
   expectTcp();
-  Lane third(config(3));
+  Node third(config(3));
   a->transport->setRoute(third.process, route);
   a->connect(1, third);
   EXPECT_THAT(warnings, ElementsAre(HasSubstr("to reach rank 2: that peer offers no RDMA card")));

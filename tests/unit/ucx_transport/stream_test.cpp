@@ -16,7 +16,7 @@
 #include <deque>
 #include <thread>
 
-#include "ucx_transport/lanes.hpp"
+#include "ucx_transport/nodes.hpp"
 
 namespace papilio::ucx::testing {
 namespace {

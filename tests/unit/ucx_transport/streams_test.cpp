@@ -12,7 +12,7 @@
 #include <set>
 
 #include "engine/own_sockets.hpp"
-#include "ucx_transport/lanes.hpp"
+#include "ucx_transport/nodes.hpp"
 
 namespace papilio::ucx::testing {
 namespace {
@@ -41,7 +41,7 @@ Config overLoopback(std::uint64_t process) {
 }
 
 struct Two {
-  Lane a, b;
+  Node a, b;
   SendToken next = 0;
   std::set<int> of_ucx;
 
@@ -55,7 +55,7 @@ struct Two {
   }
 
   // True: it went over a stream.
-  bool pass(Lane& from, Lane& to, std::size_t bytes) {
+  bool pass(Node& from, Node& to, std::size_t bytes) {
     const double before = from.stat("bytes.stream.sent");
     const Bytes payload = pattern(bytes, ++next);
     to.seen.messages.clear();
@@ -66,7 +66,7 @@ struct Two {
   }
 
   // Each of these gives the stream and its answer a turn.
-  bool getStream(Lane& from, Lane& to) {
+  bool getStream(Node& from, Node& to) {
     pass(from, to, kWorthHolding);
     for (int i = 0; i < 20; ++i) {
       if (pass(from, to, 10) + pass(to, from, 10) == 2) return true;
@@ -98,7 +98,7 @@ TEST(Streams, ALargePayloadBringsOneWhoeverSendsIt) {
         EXPECT_EQ(engine::tcpOption(fd, name), engine::tcpOption(*two.of_ucx.begin(), name));
       }
     }
-    EXPECT_EQ(two.a.transport->laneName(kPeer), "ucx tcp/lo");
+    EXPECT_EQ(two.a.transport->transportName(kPeer), "ucx tcp/lo");
     EXPECT_EQ(two.a.stat("bytes.ucx.sent"), two.b.stat("bytes.ucx.received"));
   }
 }
@@ -212,7 +212,9 @@ TEST(Streams, OneGoesOnWhenUcxsConnectionBreaks) {
   ASSERT_TRUE(two.getStream(two.a, two.b));
   ASSERT_TRUE(two.b.transport->detour(kPeer));
   two.breakAll(false);
-  const auto broken = [](const Lane& lane) { return lane.transport->laneName(kPeer) == "ucx"; };
+  const auto broken = [](const Node& node) {
+    return node.transport->transportName(kPeer) == "ucx";
+  };
   ASSERT_TRUE(pump({&two.a, &two.b}, [&] { return broken(two.a) && broken(two.b); }));
   EXPECT_FALSE(two.a.transport->detour(kPeer));
   EXPECT_TRUE(two.pass(two.a, two.b, kChunk));
@@ -241,7 +243,7 @@ struct Threaded : Two {
 
 TEST(SocketThreads, MoveLargePayloadsAndLeaveSmallOnesToTheEngine) {
   Threaded two;
-  const auto moved = [](const Lane& lane) { return lane.stat("bytes.stream.threaded"); };
+  const auto moved = [](const Node& node) { return node.stat("bytes.stream.threaded"); };
   two.pass(two.a, two.b, kChunk);  // the receiver's engine reads the first one itself
   const double sent = moved(two.a);
   const double received = moved(two.b);
@@ -260,11 +262,11 @@ TEST(SocketThreads, MoveLargePayloadsAndLeaveSmallOnesToTheEngine) {
 TEST(SocketThreads, KeepOrderAndContentsWhilePayloadsAreReused) {
   Threaded two;
   std::mt19937 random(7);  // NOLINT(bugprone-random-generator-seed)
-  const std::array<Lane*, 2> lanes{&two.a, &two.b};
+  const std::array<Node*, 2> nodes{&two.a, &two.b};
   std::array<std::vector<Bytes>, 2> expected;
-  for (Lane* lane : lanes) {
-    lane->seen.messages.clear();
-    lane->seen.on_done = [lane](SendToken token) { lane->forget(token); };
+  for (Node* node : nodes) {
+    node->seen.messages.clear();
+    node->seen.on_done = [node](SendToken token) { node->forget(token); };
   }
   for (int run = 0; run < 60; ++run) {
     const std::size_t sender = random() % 2;
@@ -272,8 +274,8 @@ TEST(SocketThreads, KeepOrderAndContentsWhilePayloadsAreReused) {
     for (std::size_t count = random() % (largest == kChunk ? 12 : 40); count > 0; --count) {
       const std::size_t size = random() % (largest + 1);
       const Bytes& payload = expected[sender].emplace_back(pattern(size, ++two.next));
-      ASSERT_TRUE(lanes[sender]->send(0, Bytes(64), payload, two.next));
-      if (random() % 2 == 0) lanes[random() % 2]->transport->progress();
+      ASSERT_TRUE(nodes[sender]->send(0, Bytes(64), payload, two.next));
+      if (random() % 2 == 0) nodes[random() % 2]->transport->progress();
     }
     if (run % 4 != 3) continue;
     ASSERT_TRUE(pump({&two.a, &two.b}, [&] {
@@ -282,11 +284,11 @@ TEST(SocketThreads, KeepOrderAndContentsWhilePayloadsAreReused) {
     }));
   }
   for (const std::size_t sender : {0U, 1U}) {
-    const auto& messages = lanes[1 - sender]->seen.messages;
+    const auto& messages = nodes[1 - sender]->seen.messages;
     for (std::size_t index = 0; index < expected[sender].size(); ++index) {
       ASSERT_TRUE(messages.at(index).payload == expected[sender][index]) << index;
     }
-    for (const auto& [token, times] : lanes[sender]->seen.done) EXPECT_EQ(times, 1) << token;
+    for (const auto& [token, times] : nodes[sender]->seen.done) EXPECT_EQ(times, 1) << token;
   }
 }
 

@@ -8,7 +8,7 @@
 #include <iostream>
 #include <string>
 
-#include "ucx_transport/lanes.hpp"
+#include "ucx_transport/nodes.hpp"
 
 namespace papilio::ucx::testing {
 
@@ -17,24 +17,24 @@ namespace {
 constexpr SendToken kMessages = 50;
 constexpr std::size_t kBytes = 100'000;
 
-std::string talk(Lane& lane) {
+std::string talk(Node& node) {
   std::uint64_t process = 0;
   std::string address;
   if (!(std::cin >> process >> address)) return "no peer was named";
-  lane.transport->connect(PeerId{0}, ProcessId{process}, bytesOf(address));
+  node.transport->connect(PeerId{0}, ProcessId{process}, bytesOf(address));
   for (SendToken token = 0; token < kMessages; ++token) {
-    if (!lane.send(0, Bytes(64), pattern(kBytes, static_cast<unsigned>(token)), token)) {
+    if (!node.send(0, Bytes(64), pattern(kBytes, static_cast<unsigned>(token)), token)) {
       return "a message was refused";
     }
   }
-  const bool done = pump({&lane}, [&] {
-    return !lane.seen.errors.empty() ||
-           (lane.seen.messages.size() == kMessages && lane.open() == 0);
+  const bool done = pump({&node}, [&] {
+    return !node.seen.errors.empty() ||
+           (node.seen.messages.size() == kMessages && node.open() == 0);
   });
-  if (!lane.seen.errors.empty()) return "error: " + lane.seen.errors[0].second;
-  if (!done) return std::to_string(lane.seen.messages.size()) + " messages arrived";
+  if (!node.seen.errors.empty()) return "error: " + node.seen.errors[0].second;
+  if (!done) return std::to_string(node.seen.messages.size()) + " messages arrived";
   for (SendToken token = 0; token < kMessages; ++token) {
-    const auto& payload = lane.seen.messages[token].payload;
+    const auto& payload = node.seen.messages[token].payload;
     if (payload != pattern(kBytes, static_cast<unsigned>(token))) return "other bytes arrived";
   }
   return "ok";
@@ -51,9 +51,9 @@ void talkIfAsked(int argc, char** argv) {
     config.net_devices = argv[3];
     config.port = static_cast<std::uint16_t>(std::stoi(argv[4]));
     config.announce = argv[5];
-    Lane lane(std::move(config));
-    std::cout << hexOf(lane.transport->localAddress()) << std::endl;
-    std::cout << talk(lane) << std::endl;
+    Node node(std::move(config));
+    std::cout << hexOf(node.transport->localAddress()) << std::endl;
+    std::cout << talk(node) << std::endl;
     // The peer may still need this side.
     std::string rest;
     while (std::cin >> rest) {

@@ -7,7 +7,7 @@
 
 #include <algorithm>
 
-#include "ucx_transport/lanes.hpp"
+#include "ucx_transport/nodes.hpp"
 
 namespace papilio::ucx::testing {
 namespace {
@@ -16,7 +16,7 @@ constexpr std::size_t kChunk = 256 * 1024;
 constexpr std::size_t kSmall = 60'000;  // for a stream
 
 TEST(Transport, MessagesOfAllSizesArriveIntact) {
-  Lane a(1), b(2);
+  Node a(1), b(2);
   a.connect(0, b);
   b.connect(0, a);
   std::vector<std::size_t> sizes{0, 1, 7, 8, 63, 64, 1000, 8191, 8192, 65'536, 100'000};
@@ -38,11 +38,11 @@ TEST(Transport, MessagesOfAllSizesArriveIntact) {
 }
 
 TEST(Transport, ManyMessagesBothWaysAmongFour) {
-  std::vector<std::unique_ptr<Lane>> lanes;
-  std::vector<Lane*> all;
+  std::vector<std::unique_ptr<Node>> nodes;
+  std::vector<Node*> all;
   for (std::uint64_t i = 0; i < 4; ++i) {
-    lanes.push_back(std::make_unique<Lane>(i + 1));
-    all.push_back(lanes.back().get());
+    nodes.push_back(std::make_unique<Node>(i + 1));
+    all.push_back(nodes.back().get());
     all.back()->seen.keep = false;
   }
   for (std::uint32_t i = 0; i < 4; ++i) {
@@ -60,30 +60,30 @@ TEST(Transport, ManyMessagesBothWaysAmongFour) {
     }
   }
   ASSERT_TRUE(pump(all, [&] {
-    return std::all_of(all.begin(), all.end(), [](const Lane* lane) {
-      return lane->seen.received == 3 * kEach && lane->open() == 0;
+    return std::all_of(all.begin(), all.end(), [](const Node* node) {
+      return node->seen.received == 3 * kEach && node->open() == 0;
     });
   }));
-  for (const auto* lane : all) {
-    EXPECT_EQ(lane->seen.done.size(), 3 * kEach);
-    for (const auto& [token, times] : lane->seen.done) EXPECT_EQ(times, 1);
-    EXPECT_TRUE(lane->seen.errors.empty());
+  for (const auto* node : all) {
+    EXPECT_EQ(node->seen.done.size(), 3 * kEach);
+    for (const auto& [token, times] : node->seen.done) EXPECT_EQ(times, 1);
+    EXPECT_TRUE(node->seen.errors.empty());
   }
 }
 
-TEST(Transport, RefusesWhatHasNoLane) {
-  Lane a(1);
+TEST(Transport, RefusesWhatHasNoTransport) {
+  Node a(1);
   EXPECT_FALSE(a.send(0, Bytes(64), Bytes(10), 1));
   EXPECT_EQ(a.seen.done.size(), 0u);
-  EXPECT_EQ(a.transport->laneName(PeerId{0}), "none");
-  Lane b(2);
+  EXPECT_EQ(a.transport->transportName(PeerId{0}), "none");
+  Node b(2);
   a.connect(0, b);
   EXPECT_FALSE(a.send(0, Bytes(400), Bytes(10), 2)) << "a header too long";
   EXPECT_TRUE(a.transport->shutdown(2000));  // its greeting may be under way
 }
 
 TEST(Transport, AnEmptyAddressIsAPeerErrorOnce) {
-  Lane a(1);
+  Node a(1);
   a.transport->connect(PeerId{0}, ProcessId{2}, {});
   EXPECT_FALSE(a.transport->arm()) << "there is something to report";
   ASSERT_TRUE(pump({&a}, [&] { return !a.seen.errors.empty(); }));
@@ -92,13 +92,13 @@ TEST(Transport, AnEmptyAddressIsAPeerErrorOnce) {
   EXPECT_FALSE(a.send(0, Bytes(64), Bytes(10), 1));
 }
 
-TEST(Transport, LaneNameSaysTransportAndDevice) {
-  Lane a(1), b(2);
+TEST(Transport, TransportNameSaysTransportAndDevice) {
+  Node a(1), b(2);
   a.connect(0, b);
   b.connect(0, a);
   a.send(0, Bytes(64), Bytes(10), 1);
   ASSERT_TRUE(pump({&a, &b}, [&] { return b.seen.received == 1; }));
-  EXPECT_EQ(a.transport->laneName(PeerId{0}), "ucx tcp/lo");
+  EXPECT_EQ(a.transport->transportName(PeerId{0}), "ucx tcp/lo");
   EXPECT_FALSE(version().empty());
 }
 
@@ -110,13 +110,13 @@ int repeatsAfterUs(int fd) {
 }
 
 // A detour is refused until its connection is established.
-bool takeDetour(Lane& from, Lane& to) {
+bool takeDetour(Node& from, Node& to) {
   bool taken = false;
   return pump({&from, &to}, [&] { return taken = taken || from.transport->detour(PeerId{0}); });
 }
 
 TEST(Transport, NoDetourIsTakenBeforeThePeerAcceptsIt) {
-  Lane a(1), b(2);
+  Node a(1), b(2);
   a.connect(0, b);
   b.connect(0, a);
   a.send(0, Bytes(64), Bytes(kSmall), 1);
@@ -129,7 +129,7 @@ TEST(Transport, NoDetourIsTakenBeforeThePeerAcceptsIt) {
 }
 
 TEST(Transport, LostPacketsAreSentAgainSoon) {
-  Lane a(1), b(2);
+  Node a(1), b(2);
   a.connect(0, b);
   b.connect(0, a);
   a.send(0, Bytes(64), Bytes(kSmall), 1);
@@ -153,7 +153,7 @@ TEST(Transport, LostPacketsAreSentAgainSoon) {
 }
 
 TEST(Transport, ADetourIsASecondConnectionAndTheNextOneLeadsBack) {
-  Lane a(1), b(2);
+  Node a(1), b(2);
   a.connect(0, b);
   b.connect(0, a);
   EXPECT_FALSE(a.transport->detour(PeerId{7})) << "nobody";
@@ -176,7 +176,7 @@ TEST(Transport, ADetourIsASecondConnectionAndTheNextOneLeadsBack) {
 
 // Strangers to the table: the sender's process is not known here (yet).
 TEST(Transport, MessagesOfUnknownProcessesAreDropped) {
-  Lane a(1), b(2);
+  Node a(1), b(2);
   a.connect(0, b);
   ASSERT_TRUE(a.send(0, Bytes(64), Bytes(1000), 1));
   ASSERT_TRUE(pump({&a, &b}, [&] { return a.open() == 0; }));
@@ -192,7 +192,7 @@ TEST(Transport, DisconnectingALivePeerKeepsTheEndpoint) {
   // Where it did so meanwhile, the count says nothing about the endpoint.
   bool kept = false;
   for (int attempt = 0; attempt < 5 && !kept; ++attempt) {
-    Lane a(1), b(2);
+    Node a(1), b(2);
     a.connect(0, b);
     b.connect(0, a);
     a.send(0, Bytes(64), Bytes(kSmall), 1);
@@ -210,7 +210,7 @@ TEST(Transport, DisconnectingALivePeerKeepsTheEndpoint) {
 }
 
 TEST(Transport, AnExceptionOfTheObserverComesOutOfProgress) {
-  Lane a(1), b(2);
+  Node a(1), b(2);
   a.connect(0, b);
   b.connect(0, a);
   b.seen.on_message = [] { throw std::bad_alloc(); };
@@ -221,13 +221,13 @@ TEST(Transport, AnExceptionOfTheObserverComesOutOfProgress) {
   EXPECT_TRUE(pump({&a, &b}, [&] { return b.seen.received == 2; })) << "usable afterwards";
 }
 
-TEST(Transport, ShutdownOfAHealthyLaneDrainsAndLeavesNoDescriptor) {
+TEST(Transport, ShutdownOfAHealthyTransportDrainsAndLeavesNoDescriptor) {
   {
-    Lane warm(1);
+    Node warm(1);
   }  // UCX opens some things once per process
   const auto before = openDescriptors();
   for (int i = 0; i < 5; ++i) {
-    Lane a(1), b(2);
+    Node a(1), b(2);
     a.connect(0, b);
     b.connect(0, a);
     for (SendToken token = 0; token < 16; ++token) a.send(0, Bytes(64), Bytes(kChunk), token);
@@ -261,13 +261,13 @@ TEST(Transport, TooFewDescriptorsIsAClearError) {
   setrlimit(RLIMIT_NOFILE, &tight);
   std::string text;
   try {
-    Lane lane(1);
+    Node node(1);
   } catch (const std::runtime_error& error) {
     text = error.what();
   }
   setrlimit(RLIMIT_NOFILE, &old);
   EXPECT_NE(text.find("ulimit -n"), std::string::npos) << text;
-  Lane again(1);  // and nothing is broken for good
+  Node again(1);  // and nothing is broken for good
 }
 
 }  // namespace
