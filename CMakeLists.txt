@@ -1,5 +1,8 @@
 cmake_minimum_required(VERSION 3.24)
-project(papilio VERSION 0.1.0 LANGUAGES CXX)
+file(STRINGS papilio/_version.py version_line REGEX "^VERSION = ")
+string(REGEX MATCH "[0-9]+\\.[0-9]+\\.[0-9]+" version "${version_line}")
+project(papilio VERSION ${version} LANGUAGES CXX)
+set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS papilio/_version.py)
 
 option(PAPILIO_PYTHON "Build the Python extension papilio/_C.so (needs torch)" ON)
 option(PAPILIO_TESTS "Build the C++ tests" ON)

@@ -1,7 +1,7 @@
 """What pyproject.toml can not say, because it depends on the torch of the build.
 
 A source build fits one torch minor, that of the environment it is built for, and says so: version
-0.1.0+torch2.14 depends on torch>=2.14,<2.15. The wheel of `make wheel` fits all supported minors,
+0.2.0+torch2.14 depends on torch>=2.14,<2.15. The wheel of `make wheel` fits all supported minors,
 and has the plain version.
 """
 
@@ -23,8 +23,8 @@ import target_torch  # noqa: E402
 
 
 def own_version() -> str:
-    text = (ROOT / "papilio" / "__init__.py").read_text()
-    return re.findall(r'^__version__ = "(.+)"', text, re.MULTILINE)[0]
+    text = (ROOT / "papilio" / "_version.py").read_text()
+    return re.findall(r'^VERSION = "(.+)"', text, re.MULTILINE)[0]
 
 
 def folder(name: str) -> pathlib.Path:

@@ -10,7 +10,7 @@ import hashlib
 
 import torch.distributed as dist
 
-from papilio import _environment, _native, _torch_compat
+from papilio import _environment, _native, _torch_compat, _version
 from papilio._api import (
     ban,
     blacklist,
@@ -73,7 +73,7 @@ from papilio._reports import BlacklistEntry, Chunk, Event, Peer, Report
 
 _native.select_build()
 
-__version__ = "0.1.0"
+__version__ = _version.VERSION
 __all__ = [
     "Aborted",
     "Attachment",

@@ -86,7 +86,7 @@ IMPURE_WORDS = re.compile(
 # folder has an entry, which stands for its own modules and not for its subfolders.
 LAYERS = [
     "_C", "_keys", "_built", "_environment", "_errors", "_log", "_reports", "_palette", "_native",
-    "_options", "_torch_compat", "_fsdp_compat",
+    "_version", "_options", "_torch_compat", "_fsdp_compat",
     "_backend", "_backend.group", "_backend.runtime", "_backend.monitoring",
     "_state",
     "_membership.invitations", "_membership.store", "_membership.links", "_membership.discovery",

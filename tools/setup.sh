@@ -107,7 +107,7 @@ need "$PYTHON" python3
 torch=${TORCH:-$(cat .venv/.papilio-torch 2>/dev/null || echo 2.16)}
 lock=requirements/torch$torch.lock
 [[ -e $lock ]] || stop "no $lock here; supported: $(echo requirements/torch*.lock)"
-stamp=$(sha256sum "$lock" packages.debian.txt pyproject.toml setup.py tools/setup.sh)
+stamp=$(sha256sum "$lock" packages.debian.txt pyproject.toml setup.py papilio/_version.py tools/setup.sh)
 ready() { [[ "$(cat .venv/.papilio-stamp 2>/dev/null)" == "$stamp" ]] && python_works; }
 if ready; then exit 0; fi
 exec 9>build/setup.lock

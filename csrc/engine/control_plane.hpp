@@ -23,7 +23,7 @@ struct PeerHello {
   std::string host_id;  // equal for processes that share a kernel and a pid namespace
   std::uint32_t pid = 0;
   std::string address;                  // "10.0.0.3:41532" of its control listener
-  std::string versions;                 // "papilio 0.1.0 ucx 1.22.0"
+  std::string versions;                 // "papilio 0.2.0 ucx 1.22.0"
   std::vector<std::byte> data_address;  // Transport::localAddress()
   std::uint32_t network = 0;            // equal for processes that reach each other over loopback
 };

@@ -82,7 +82,7 @@ class Process {
   std::vector<std::set<std::string>> begun_;
 };
 
-// "papilio 0.1.0 torch 2.14.1 ucx 1.22.0"
+// "papilio 0.2.0 torch 2.14.1 ucx 1.22.0"
 std::string versions();
 
 }  // namespace papilio::pg
