@@ -163,6 +163,10 @@ void AsioControlPlane::adopt(Peer& peer, Pending& pending) {
     other->connection->close();
     pending_.erase(other->id);
   }
+  if (const auto why = versionConflict(config_.self, peer.hello)) {
+    down(peer, DownCause::rejected, *why);
+    return dialQueued();
+  }
   hangUp(peer);
   peer.limit.cancel();
   peer.reach.cancel();

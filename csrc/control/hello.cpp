@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "core/bytes.hpp"
+#include "core/release.hpp"
 
 namespace papilio::control {
 
@@ -44,6 +45,15 @@ std::optional<engine::PeerHello> parseHello(std::span<const std::byte> bytes) {
   const auto view = std::as_bytes(std::span(address));
   out.data_address.assign(view.begin(), view.end());
   return reader.exhausted() ? std::optional(std::move(out)) : std::nullopt;
+}
+
+std::optional<std::string> versionConflict(const engine::PeerHello& own,
+                                           const engine::PeerHello& peer) {
+  const auto here = releaseIn(own.versions);
+  const auto there = releaseIn(peer.versions);
+  if (!here || !there || here == there) return std::nullopt;
+  return "it runs " + describe(*there) + ", but this rank runs " + describe(*here) + "; " +
+         adviseCommonVersion(own.versions, peer.versions);
 }
 
 std::vector<std::byte> encodeLinkHello(const LinkHello& hello) {

@@ -12,6 +12,10 @@ namespace papilio::control {
 
 std::vector<std::byte> encodeHello(const engine::PeerHello& hello);
 std::optional<engine::PeerHello> parseHello(std::span<const std::byte> bytes);
+// Explains why two releases cannot work together. A store finds this earlier, but the members of a
+// reconfigure() have none.
+std::optional<std::string> versionConflict(const engine::PeerHello& own,
+                                           const engine::PeerHello& peer);
 
 // The first two are a link's channels. An introduction only exchanges records.
 enum class Purpose : std::uint8_t { control, data, introduction };

@@ -9,7 +9,7 @@
 #include <stdexcept>
 
 #include "control/control_plane.hpp"
-#include "core/wire.hpp"
+#include "core/release.hpp"
 #include "engine/origin.hpp"
 #include "process_group/device/gpu_hooks.hpp"
 #include "process_group/transports.hpp"
@@ -76,12 +76,10 @@ Process::Process(const ProcessSettings& settings)
   };
   auto ports = portsFor(settings.listen, settings.announce, warn);
   const bool exposed = isExposed(settings, reach, ports);
-  config.transports =
-      transports({settings.transport, std::move(reach), std::move(ports), secret_.value(),
-                  encryption_ == "on", exposed, settings.identity,
-                  "papilio " PAPILIO_VERSION " (protocol " + std::to_string(kWireVersion) + ")",
-                  link_access_, gpuHooks().sees_gpu},
-                 log_line, warn);
+  config.transports = transports(
+      {settings.transport, std::move(reach), std::move(ports), secret_.value(), encryption_ == "on",
+       exposed, settings.identity, versionText(PAPILIO_VERSION), link_access_, gpuHooks().sees_gpu},
+      log_line, warn);
   engine_ = engine::Engine::start(std::move(config));
 }
 

@@ -4,6 +4,8 @@
 #include <iterator>
 #include <stdexcept>
 
+#include "core/release.hpp"
+
 namespace papilio::control {
 
 namespace {
@@ -144,7 +146,7 @@ void Links::answer(const ConnectionPtr& connection, Kind kind, ByteView body) {
 void Links::onHello(const ConnectionPtr& connection, ByteView body) {
   if (const std::string theirs = versionIn(body); theirs != site_.config.version) {
     return refuse(*connection, "the job runs " + site_.config.version + ", but this host has " +
-                                   theirs + "; install the job's version");
+                                   theirs + "; " + adviseJobVersion(site_.config.version, theirs));
   }
   const auto hello = site_.readHello(*connection, body);
   if (!hello) {

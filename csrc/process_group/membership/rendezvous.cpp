@@ -9,7 +9,9 @@
 #include <sstream>
 
 #include "control/control_plane.hpp"
+#include "control/hello.hpp"
 #include "core/hash.hpp"
+#include "core/release.hpp"
 #include "process_group/membership/failed_start.hpp"
 
 // Rank 0 calls, the others answer, rank 0 writes down who has come. Every call has a number, so
@@ -80,16 +82,19 @@ std::vector<Published> readList(const JobSecret& secret, std::int64_t call,
   return out;
 }
 
-// Throws when the two can not be in one group.
-void requireAgreement(const Published& mine, int rank, const Published& theirs, int r) {
+// Throws when the two can not be in one group. `joins`: that group is running already.
+void requireAgreement(const Published& mine, int rank, const Published& theirs, int r,
+                      bool joins = false) {
   TORCH_CHECK_WITH(DistBackendError, theirs.authentic, "papilio: rank ", r,
                    " has another job secret (from ", theirs.secret_origin, ") than this rank ",
                    rank, " (from ", mine.secret_origin,
                    "), or its entry in the store was changed; set the same PAPILIO_SECRET, or a "
                    "PAPILIO_SECRET_FILE with the same content, on all ranks, or on none");
   TORCH_CHECK_WITH(DistBackendError, theirs.version == mine.version, "papilio: rank ", r, " runs ",
-                   theirs.version, ", this rank ", rank, " runs ", mine.version,
-                   "; install the same version everywhere");
+                   control::printable(std::as_bytes(std::span(theirs.version))), ", this rank ",
+                   rank, " runs ", mine.version, "; ",
+                   joins ? adviseJobVersion(theirs.version, mine.version)
+                         : adviseCommonVersion(theirs.version, mine.version));
   TORCH_CHECK_WITH(DistBackendError, theirs.size == mine.size, "papilio: rank ", r,
                    " was started with world size ", theirs.size, ", this rank ", rank, " with ",
                    mine.size, "; start all ranks with the same world size");
@@ -120,7 +125,7 @@ class Visit {
   }
 
   // Reads and authenticates the list of a call that has ended.
-  Rendezvous outcome(std::int64_t number) {
+  Rendezvous outcome(std::int64_t number, bool joins = false) {
     const std::string list = store_.get_to_str(listOf(number));
     if (list.starts_with(kFailed)) {
       const auto why = secret_.verify(listOf(number), list.substr(kFailed.size()));
@@ -130,7 +135,7 @@ class Visit {
     }
     Rendezvous out;
     for (const Published& member : readList(secret_, number, list)) {
-      requireAgreement(mine_, rank_, member, static_cast<int>(out.records.size()));
+      requireAgreement(mine_, rank_, member, static_cast<int>(out.records.size()), joins);
       out.records.push_back(member.record);
     }
     TORCH_CHECK_WITH(DistBackendError, std::ssize(out.records) == mine_.size, "papilio: rank ",
@@ -279,7 +284,7 @@ Rendezvous meet(c10d::Store& store, const JobSecret& secret, int rank, int size,
                 const std::string& record, const std::string& hierarchy, std::uint64_t group_number,
                 Millis limit, bool rejoin) {
   const Published mine{
-      "papilio " PAPILIO_VERSION, size, group_number, hierarchy, secret.origin(), record};
+      versionText(PAPILIO_VERSION), size, group_number, hierarchy, secret.origin(), record};
   const std::int64_t call = store.add(kCalls, 0);
   const bool ended = call > 0 && store.check({listOf(call)});
   const bool late =
@@ -292,7 +297,7 @@ Rendezvous meet(c10d::Store& store, const JobSecret& secret, int rank, int size,
                    "same RANK");
   const bool joins = late && rejoin;
   Visit visit(store, secret, rank, mine, limit);
-  Rendezvous out = joins ? visit.outcome(call) : visit.meet(call, ended);
+  Rendezvous out = joins ? visit.outcome(call, joins) : visit.meet(call, ended);
   if (joins) out.view = ViewNumber{0};
   TORCH_CHECK_WITH(DistBackendError, joins || out.records[rank] == record,
                    "papilio: two processes registered as rank ", rank,

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from papilio import _native
 from papilio._backend.group import untrusted
 from papilio._miners.rules import messages
+from papilio._version import INSTALL_NEWER
 
 FORMAT = 1
 LARGEST = 32 << 20  # bytes
@@ -122,7 +123,7 @@ def parse(body: bytes) -> Manifest:
     """Raises ValueError."""
     match untrusted.parse(body):
         case {"format": int(version)} if version > FORMAT:
-            raise ValueError(f"the manifest has format {version}, which needs a newer Papilio")
+            raise ValueError(f"the manifest has format {version}, which needs {INSTALL_NEWER}")
         case {"format": 1, "command": command, "files": files, "packages": packages}:
             _check(manifest := messages.read(Manifest, [command, files, packages]))
             return manifest

@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 
-from papilio import _native
+from papilio import _native, _version
 from papilio._internet.open import channel, manifest
 from papilio._internet.open.channel import PIECE, Channel
 from papilio._internet.open.limits import Pacer, RateLimit
@@ -128,7 +128,7 @@ class Reception:
         """A connection has one purpose, so the limit on calls also limits the requests."""
         kind, value, _ = caller.receive(REQUEST_SECONDS)
         if not isinstance(value, list) or value[:1] != [channel.PROTOCOL]:
-            raise Refused("it runs another version of Papilio; install the job's version")
+            raise Refused(_version.INSTALL_THIS)
         _, digest, name, proof = messages.read(tuple[int, str, str, str], value)
         if kind == "manifest":
             self._registrar.check(who.key, source_of(who.address))

@@ -21,6 +21,7 @@ import zlib
 from papilio import _native
 from papilio._backend.runtime import _secret
 from papilio._membership.invitations import addresses, revocations
+from papilio._version import INSTALL_NEWER
 
 FORMATS = (1, 2, 3)
 _WITHOUT_SLOTS = 3
@@ -132,7 +133,7 @@ def parse(text: str) -> Invitation:
     native, data = _native.keys(), _decode(text)
     version, owner, seed, signature = _HEAD.unpack_from(data)
     if version not in FORMATS:
-        raise ValueError(f"the invitation has format {version}, which needs a newer Papilio")
+        raise ValueError(f"the invitation has format {version}, which needs {INSTALL_NEWER}")
     body = data[_HEAD.size :]
     if not native.verify(owner, _PURPOSE + native.public_key(seed) + body, signature):
         raise ValueError("the invitation was changed after its owner signed it; ask for a new one")

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from papilio._backend.runtime import _secret
 from papilio._membership.invitations import addresses, invitation
+from papilio._version import INSTALL_NEWER
 
 FORMAT = 1
 _HEAD, _CHECKSUM = struct.Struct("<H32s"), struct.Struct("<I")
@@ -59,7 +60,7 @@ def parse(text: str) -> JoinCode:
     if codes:
         return codes.pop()
     if found and (version := min(int(version) for version, _ in found)) > FORMAT:
-        raise ValueError(f"the join code has format {version}, which needs a newer Papilio")
+        raise ValueError(f"the join code has format {version}, which needs {INSTALL_NEWER}")
     raise ValueError(_DAMAGED)
 
 

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
+from papilio import _version
 from papilio._miners.replay.spool import Spool, Stored
 from papilio._miners.rules import messages, workload
 from papilio._miners.rules.messages import FIRST_KEY, MOST_RANKS, Claim, Lease, News, Report
@@ -149,8 +150,7 @@ class Server:
         protocol, key, process = hello
         first, slots = (first, slots) if slots else (FIRST_KEY * serial, MOST_RANKS)
         if protocol != messages.PROTOCOL:
-            why = "the job runs another version of Papilio; install the job's version"
-            return self._refuse(client, {"why": why, "final": True})
+            return self._refuse(client, {"why": _version.INSTALL_THIS, "final": True})
         if not first <= key < first + slots:
             raise ValueError("the invitation does not cover that rank")
         if not self._validators:

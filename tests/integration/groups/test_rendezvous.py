@@ -1,6 +1,12 @@
 """How a group meets: attempts of a launcher on one store, leftovers of earlier ones, one secret."""
 
+import hmac
+import threading
+
+import torch.distributed as dist
 from cluster import Cluster, Rank, wait_until
+
+import papilio
 
 TORCHRUN = {"TORCHELASTIC_RUN_ID": "none", "TORCHELASTIC_MAX_RESTARTS": "3"}
 SUM = "t = torch.full((100,), float(rank)); dist.all_reduce(t); result = float(t[0])"
@@ -114,3 +120,33 @@ def test_a_message_that_nobody_waited_for_arrives_after_the_script_has_ended():
         got = ranks[1].run("t = torch.zeros(1000); dist.recv(t, 0); result = float(t.sum())")
         assert got == 499500.0
         assert ranks[0].wait() == 0
+
+
+def start_beside(version: str) -> str:
+    """Starts rank 0 of two, and writes the entry of a rank 1 with that version to the store."""
+    store = dist.HashStore()
+
+    def own_keys():
+        return [key for key in store.list_keys() if key.endswith("papilio/1/rank/0")]
+
+    def register():
+        wait_until(own_keys, what="the entry of rank 0")
+        (own_key,) = own_keys()
+        _, rest = store.get(own_key).decode().split("\t", 1)
+        key, content = "papilio/1/rank/1", f"{version}\t{rest}"
+        signature = hmac.digest(b"secret", f"store {len(key)} {key}{content}".encode(), "sha256")
+        store.set(own_key[:-1] + "1", signature.hex() + content)
+
+    threading.Thread(target=register).start()
+    try:
+        dist.init_process_group("papilio", store=store, rank=0, world_size=2)
+    except dist.DistBackendError as error:
+        return str(error)
+    return "it has started"
+
+
+def test_ranks_with_different_versions_are_told_to_install_the_newer_one():
+    with Cluster(1, init=False, environment={"PAPILIO_SECRET": "secret"}) as ranks:
+        (text,) = ranks.apply(start_beside, "papilio 0.1.0 \x1b[2J")
+    assert "rank 1 runs papilio 0.1.0 ?[2J, this rank 0 runs" in text
+    assert f"install the newer version, papilio {papilio.__version__}, on all ranks" in text

@@ -12,7 +12,7 @@ from cluster import wait_until
 from open_jobs import OpenJob, observation, score
 
 from bench.open import flood
-from papilio import _native, admission
+from papilio import __version__, _native, admission
 from papilio._internet.open import channel, limits, reception, registrar
 from papilio._internet.open.caller import Caller, Unreachable
 from papilio._membership.invitations import decisions, owner
@@ -259,3 +259,14 @@ def test_a_holder_of_the_code_cannot_pose_as_the_founder(job):
 def test_an_ipv6_home_is_one_source():
     assert reception.source_of("2001:db8:0:1::1") == reception.source_of("2001:db8:0:ff::2")
     assert reception.source_of("2001:db8:0:1::1") != reception.source_of("2001:db8:0:100::1")
+
+
+def test_a_caller_with_another_protocol_is_told_which_version_to_install(job, monkeypatch):
+    send = channel.Channel.send
+
+    def send_as_later_version(self, kind, value=None, *rest):
+        send(self, kind, [channel.PROTOCOL + 1] if kind == "manifest" else value, *rest)
+
+    monkeypatch.setattr(channel.Channel, "send", send_as_later_version)
+    with refused(f"install the job's version, papilio {__version__}"):
+        job.start().caller().fetch_manifest()

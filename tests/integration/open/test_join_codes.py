@@ -8,6 +8,7 @@ import pytest
 
 from papilio._launch.arguments import parse
 from papilio._membership.invitations import join_code
+from papilio._version import VERSION
 
 CODE = join_code.JoinCode(bytes(range(32)), ("localhost:29599", "[::1]:29599"))
 TEXT = str(CODE)
@@ -48,7 +49,7 @@ def test_no_typo_leads_to_another_job():
     "arguments, words",
     [
         (["--join", TEXT[:-9]], "truncated or mistyped"),
-        (["--join", TEXT.replace("papilio1", "papilio2")], "needs a newer Papilio"),
+        (["--join", TEXT.replace("papilio1", "papilio2")], f"a newer Papilio than {VERSION}"),
         (["--join", f"{TEXT} {CODE._replace(owner=bytes(32))}"], "contains 2 join codes"),
         (["--join", TEXT, __file__], "brings the job's script"),
         (["--join", "anna.invite"], "required: script"),

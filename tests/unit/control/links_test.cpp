@@ -29,7 +29,7 @@ struct Volunteer : Plane {
                 config.network = config.self.host_id = std::to_string(number);
                 config.encrypted = config.exposed = true;
                 config.identity = invitation(number);
-                config.version = "1.0";
+                config.version = "papilio 1.0.0";
                 if (change) change(config);
               }),
         id{number} {
@@ -230,9 +230,11 @@ TEST(Links, ARestartOnTheSamePortProvesADeath) {
 TEST(Links, RefusalsGiveTheirReason) {
   Volunteer server(1), anna(2);
   Volunteer outsider(3, [](Config& config) { config.identity = invitation(3, std::byte{1}); });
-  Volunteer newer(4, [](Config& config) { config.version = "2.0"; });
+  Volunteer newer(4, [](Config& config) { config.version = "papilio 2.0.0"; });
   EXPECT_THAT(outsider.dial(server).why, HasSubstr("another job"));
-  EXPECT_THAT(newer.dial(server).why, HasSubstr("the job runs 1.0, but this host has 2.0"));
+  EXPECT_THAT(newer.dial(server).why,
+              HasSubstr("the job runs papilio 1.0.0, but this host has papilio 2.0.0; install the "
+                        "job's version, papilio 1.0.0"));
   EXPECT_TRUE(server.seen.ups.empty());
   anna.dial(server);
   server.service().revoke({2});
@@ -253,7 +255,8 @@ TEST(Links, AMemberCannotUseAnotherOnesRecord) {
   third.authenticate(server);
   third.send(
       Kind::link_hello,
-      encodeLinkHello({"1.0", Purpose::control, anna.record(), ProcessId{1}, 2, 0, "", "", {}}));
+      encodeLinkHello(
+          {"papilio 1.0.0", Purpose::control, anna.record(), ProcessId{1}, 2, 0, "", "", {}}));
   ASSERT_TRUE(pump({&server}, [&] { return third.closed(); }));
   EXPECT_EQ(server.plane->counters().rejected_garbage, 1u);
   EXPECT_TRUE(server.service().list().empty());

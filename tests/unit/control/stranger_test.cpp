@@ -96,6 +96,24 @@ TEST(Stranger, AWrongSecretIsSaidToTheUserAndCounted) {
   EXPECT_TRUE(listener.seen.ups.empty());
 }
 
+TEST(Stranger, BothEndsOfDifferentReleasesAreToldWhichToInstall) {
+  const auto running = [](const char* versions) {
+    return [=](Config& config) { config.self.versions = versions; };
+  };
+  Plane older(1, "job secret", running("papilio 0.1.0 torch 2.14.1 \x1b[2J"));
+  Plane newer(2, "job secret", running("papilio 0.2.0 torch 2.14.1"));
+  older.connect(0, newer);
+  newer.connect(0, older);
+  ASSERT_TRUE(pump({&older, &newer},
+                   [&] { return !older.seen.downs.empty() && !newer.seen.downs.empty(); }));
+  for (const Plane* side : {&older, &newer}) {
+    EXPECT_TRUE(side->seen.ups.empty());
+    EXPECT_EQ(side->seen.downs[0].cause, DownCause::rejected);
+    EXPECT_TRUE(side->seen.downs[0].detail.ends_with("papilio 0.2.0, on all ranks"));
+  }
+  EXPECT_TRUE(newer.seen.downs[0].detail.starts_with("it runs papilio 0.1.0, but this rank"));
+}
+
 // Somebody listened to a handshake and plays the dialer's part again.
 TEST(Stranger, AReplayedHelloDoesNotOpen) {
   Plane plane(5);
