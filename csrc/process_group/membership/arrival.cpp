@@ -126,6 +126,7 @@ void awaitView(engine::Group& group, engine::Group* present, const Rendezvous& n
 
 fault::RoundError awaitAll(engine::Group& group, const Rendezvous& met, Ring ring,
                            Clock::time_point until, Millis timeout) {
+  const auto began = until - timeout;
   fault::RoundError error;
   const auto missing = awaitMembers(group, until, error);
   if (!error && group.aborted()) {
@@ -134,7 +135,9 @@ fault::RoundError awaitAll(engine::Group& group, const Rendezvous& met, Ring rin
   } else if (!error && !missing.empty()) {
     error.kind = fault::ErrorKind::deadline_exceeded;
     for (const auto& [peer, why] : missing) error.ranks.insert(peer);
-    error.text = "after " + std::to_string(timeout.count()) +
+    // The wait ends early if another member gives up or cannot be reached.
+    const auto waited = std::min(timeout, std::chrono::duration_cast<Millis>(Clock::now() - began));
+    error.text = "after " + std::to_string(waited.count()) +
                  " ms not all members were there: " + describeMissing(met, missing) +
                  "; reconfigure again, with a new uuid";
   }

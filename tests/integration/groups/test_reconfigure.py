@@ -1,6 +1,7 @@
 """torch's fault-tolerance interface: members installed from outside, by handle."""
 
 import os
+import re
 import signal
 import time
 
@@ -178,6 +179,17 @@ def test_who_does_not_come_is_named_and_the_next_attempt_works(members):
     assert late["error"] in ("PeerFailed", "DeadlineExceeded")  # heard of their leaving, or not
     assert set(late["ranks"]) & {0, 1}
     members.install([0, 1, 2, 3])
+
+
+def test_an_attempt_that_another_member_gives_up_reports_the_real_wait(members):
+    members.install([0, 1, 2])
+    how = {"handles": members.handles[:3], "uuid": members.uuid + 1, "as_set": False}
+    members.ranks[1].send("collective", source=WATCH + RECONFIGURE.format(limit=600, **how))
+    assert members.ranks[1].receive() == {"under_way": True}
+    members.reconfigure([0, 1, 2], by=[0], limit=0.5)
+    answer = members.ranks[1].receive()["result"]
+    assert answer["error"] == "DeadlineExceeded" and "has given up waiting" in answer["text"]
+    assert int(re.search(r"after (\d+) ms", answer["text"])[1]) <= 1000 * answer["seconds"]
 
 
 @pytest.mark.timing
