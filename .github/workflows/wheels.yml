@@ -11,8 +11,35 @@ permissions:
   contents: read
 
 jobs:
+  sdist:
+    name: Source distribution
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - name: Check that the tag is the version
+        if: github.ref_type == 'tag'
+        run: |
+          version=$(python -c 'import runpy; print(runpy.run_path("papilio/_version.py")["VERSION"])')
+          if [[ "$GITHUB_REF_NAME" != "v$version" ]]; then
+            echo "::error::The tag is $GITHUB_REF_NAME, but papilio/_version.py says $version"
+            exit 1
+          fi
+      - run: pip install build twine
+      - run: python -m build --sdist
+      - run: twine check --strict dist/*
+      - uses: actions/upload-artifact@v4
+        with:
+          name: dist-source
+          path: dist/*.tar.gz
+          if-no-files-found: error
+
   wheel:
     name: Python ${{ matrix.python }}
+    needs: sdist
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     strategy:
@@ -34,5 +61,46 @@ jobs:
       - run: make ${{ matrix.target }}
       - uses: actions/upload-artifact@v4
         with:
-          name: wheel-${{ matrix.python }}
-          path: dist/*.whl
+          name: dist-${{ matrix.python }}
+          path: dist/*manylinux*.whl
+          if-no-files-found: error
+
+  # The two jobs that may publish run no code of the repository.
+  pypi:
+    name: Publish on PyPI
+    if: github.event_name == 'push' && github.ref_type == 'tag'
+    needs: [sdist, wheel]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    environment: pypi
+    permissions:
+      id-token: write # for trusted publishing
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          pattern: dist-*
+          merge-multiple: true
+          path: dist
+      - uses: pypa/gh-action-pypi-publish@release/v1
+
+  release:
+    name: Publish on GitHub
+    if: github.event_name == 'push' && github.ref_type == 'tag'
+    needs: [sdist, wheel]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          pattern: dist-*
+          merge-multiple: true
+          path: dist
+      - env:
+          GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}
+        run: |
+          changelog=$GITHUB_SERVER_URL/$GH_REPO/blob/$GITHUB_REF_NAME/CHANGELOG.md
+          gh release create "$GITHUB_REF_NAME" dist/* --verify-tag \
+            --title "Papilio ${GITHUB_REF_NAME#v}" --notes "See the [changelog]($changelog)."
