@@ -58,6 +58,13 @@ fault::RoundError lostMembers(engine::Group& group) {
     error.ranks.insert(peer.rank);
     error.text = "its process has ended or left; reconfigure again, with a new uuid and without it";
   }
+  if (!error) return error;
+  // A member that was refused, for example for its version, has not ended.
+  for (const auto& [rank, why] : group.waitReady(kLeast)) {
+    if (error.ranks.contains(rank) && why != engine::kNotMet) {
+      error.text = why + "; reconfigure again, with a new uuid";
+    }
+  }
   return error;
 }
 
