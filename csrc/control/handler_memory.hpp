@@ -9,7 +9,7 @@ namespace papilio::control {
 
 class HandlerMemory {
  public:
-  // As allocator of a handler: asio::bind_allocator(room.allocator(), handler).
+  // Use it as a handler's allocator: asio::bind_allocator(memory.allocator(), handler).
   template <class T>
   class Allocator {
    public:

@@ -1,13 +1,13 @@
-// Checksum of payloads, as fast as memory gives them. There are four sets of eight lanes of 16
-// bytes, which begin as zero. Bands of 16 KiB go to the sets in turn, so that a loop can work on
-// four at once. Of each 128 bytes of a band every lane of its set takes its 16 with one round of
-// AES (AESENC; FIPS 197, 5.1), the bytes being the round's key: SubBytes, ShiftRows, MixColumns,
-// and the bytes are added. The checksum is the CRC32C of the sets that have taken something,
-// followed by the bytes that are left; below 128 bytes it is that of the bytes alone.
+// A checksum of payloads that runs at the speed of memory. Its state is four sets of eight SIMD
+// lanes of 16 bytes, which begin as zero. Blocks of 16 KiB go to the sets in turn, so that a loop
+// can work on four at once. For each 128 bytes of a block, every lane of the block's set absorbs 16
+// bytes as the key of one AES round (AESENC; FIPS 197, 5.1): SubBytes, ShiftRows, MixColumns, and
+// then the key is added. The checksum is the CRC32C of the sets that were used, followed by the
+// remaining bytes. Below 128 bytes, it is the CRC32C of the bytes alone.
 //
-// One changed block of 16 bytes always leaves other lanes, and so do changes of fewer than five
-// bytes in two blocks that follow each other in a lane; other lanes have the same CRC32C once in
-// 2^32. No defence against somebody who means to deceive: whoever sends a payload makes its
+// A change within one piece of 16 bytes always changes the state. So does a change of fewer than
+// five bytes in two consecutive pieces of a lane. Different states have the same CRC32C once in
+// 2^32. This is no defence against an attacker, because the sender of a payload computes its
 // checksum.
 #pragma once
 
@@ -37,12 +37,12 @@ std::uint32_t copyWithChecksum(std::byte* to, std::span<const std::byte> from,
 std::uint32_t replaceWithChecksum(std::byte* to, std::span<const std::byte> from, std::byte* before,
                                   Store saved = Store::through);
 
-// What lets a band count before the rest has been read: the CRC32C of its set of lanes after it.
-// For the first bands of a payload; what follows has only the checksum.
+// These verify a block before the rest of the payload has been read. Each is the CRC32C of a
+// block's set of lanes after that block. Only the first blocks of a payload have one.
 using IntermediateChecksums = std::array<std::uint32_t, 15>;
 
-// Copies only what has proved right, and yet in one pass: a band while the next one is checked.
-// False: `from` is damaged; some of the bands before the damage may have been copied.
+// Copies only verified data, in a single pass: it copies one block while it checks the next.
+// Returns false if `from` is corrupted, and may then have copied blocks before the corruption.
 bool copyIfIntact(std::byte* to, std::span<const std::byte> from,
                   const IntermediateChecksums& intermediates, std::uint32_t sum, Store how,
                   AesWidth most = AesWidth::whole_lines);
@@ -70,8 +70,8 @@ class RunningChecksum {
   // Copies them too; others may be told of the copy after end().
   void copy(std::byte* to, std::span<const std::byte> steps, Store how);
 
-  // For a loop that takes the first steps by itself, as said above: how many bytes it is going to
-  // take, and then the lanes of the byte at each place.
+  // These serve a loop that performs the first steps itself. It announces how many bytes it will
+  // absorb, and then gets the lanes for each offset.
   void beginWith(std::size_t bytes);
   std::byte* lanesAt(std::size_t place) { return &lanes_[place / kChecksumBlock % kSets * kStep]; }
 
@@ -89,7 +89,7 @@ class RunningChecksum {
   detail::Pass take(detail::Pass pass);
   std::uint32_t finish(const detail::Pass& pass, std::uint32_t crc);
 
-  // A set is zeroed when its first band comes: all of them would be much of a small sum's time.
+  // A set is zeroed at its first block, because zeroing all would take much of a small sum's time.
   alignas(16) std::array<std::byte, kSets * kStep> lanes_;
   std::size_t taken_ = 0;
   IntermediateChecksums* intermediates_ = nullptr;

@@ -22,16 +22,16 @@ struct Pass {
   }
 };
 
-// The first `bytes` of a pass, whole steps of one band, into its lanes.
+// Absorbs the first `bytes` of a pass, which are whole steps of one block, into that block's lanes.
 void takeSteps(AesWidth width, const Pass& pass, std::size_t bytes, std::byte* lanes);
 
-// A band for each set of lanes side by side, again and again; `lanes` in the order of the bands.
-// Returns how many bytes that were: none where there is no such loop.
+// Absorbs groups of blocks side by side, one for each set. `lanes` is in the order of the blocks.
+// Returns the number of bytes, which is 0 if this processor has no such loop.
 std::size_t takeBlocks(AesWidth width, const Pass& pass,
                        const std::array<std::byte*, RunningChecksum::kSets>& lanes);
 
-// Whole steps of one band at `data` into its lanes, and meanwhile as many bytes of `copy`, whose
-// place begins on a line. Returns how many: none where there is no such loop.
+// Absorbs whole steps of one block at `data`, and meanwhile copies as many bytes of `copy`, whose
+// destination begins on a cache line. Returns that number, or 0 if this processor has no such loop.
 std::size_t takeBeside(AesWidth width, const std::byte* data, const Pass& copy, std::size_t bytes,
                        std::byte* lanes);
 

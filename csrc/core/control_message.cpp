@@ -106,7 +106,7 @@ struct RankChecker {
   }
 };
 
-// A chair computes with multiples of it.
+// The coordinator computes with multiples of this.
 constexpr Duration kLongestWait = Duration::max() / 8;
 
 bool legal(const auto&) { return true; }

@@ -1,5 +1,5 @@
-// All messages of the control lane. The control room carries them as opaque frames; this is their
-// meaning, their encoding and their validation.
+// Defines, encodes and validates all control messages. The module `control` carries them as opaque
+// frames.
 #pragma once
 
 #include <cstddef>
@@ -37,7 +37,7 @@ struct Offer {
   std::uint64_t bytes = 0;
   std::uint32_t blocks = 0;
 };
-// Send it: the message that a receive has matched, or that part, which has not come whole.
+// Requests the message that a receive has matched, or a chunk that did not arrive intact.
 struct Want {
   static constexpr ChunkIndex kNoChunk{~0U};  // tells a miner that the round has begun
 
@@ -71,23 +71,23 @@ struct Leave {
   bool for_next_view = false;
   std::uint64_t behind = 0;
 };
-// From the chair: how do things look from there, and what was called in that round?
+// The coordinator's poll. It asks for the receiver's state, and for its call in the round `about`.
 struct Ask {
   Seq about;
   ContributorSet owing;      // for these all others wait, …
-  bool silent = false;       // … who do not answer
+  bool silent = false;       // … and these do not respond
   ContributorSet missing{};  // fault/protocol/eviction.hpp
 };
-// The answer; or unasked, to make the chair ask.
+// The reply to a poll. A rank also sends it unasked, to make the coordinator begin a poll.
 struct Status {
-  ContributorSet in;             // by the sender's roster
+  ContributorSet in;             // the sender's live members
   Seq entered;                   // the newest round
   Seq stuck;                     // the oldest one that the sender is in; 0: it is in none
   Duration waited{};             // for so long nothing has come in its rounds
   bool starts = false;           // that round is one of the first of its kind, which may take long
   Seq about;                     // 0: it has not come to the round that was asked about
   RoundShape shape;              // … else what it called there
-  ContributorSet contributions;  // whose words it lacks there …
+  ContributorSet contributions;  // the ranks whose contributions it lacks there …
   ContributorSet results;        // … and whose results
   ContributorSet slow;     // these alone it has waited for most of the time, and for a patience
   ContributorSet quiet;    // nothing at all has come from these for long …
@@ -96,25 +96,27 @@ struct Status {
   ContributorSet lost;     // no connection
   ContributorSet ended;    // their processes have ended, for certain
   ContributorSet told;     // these have got it unasked, and have not asked since
-  bool declines = false;   // it says nothing but that its sender lives, and answers a lower chair
+  bool declines = false;   // the sender only says that it lives; it follows a lower coordinator
   bool patient = false;    // the sender still accepts the wait for a rank that is busy
   bool excused = false;    // the sender evaluates or saves, and asks to be waited for
 };
-// These are out. Whoever hears it for the first time tells everybody. Also the answer to LEAVE.
+// These ranks are evicted. A rank that first learns this tells all others. It also acknowledges
+// LEAVE.
 struct Out {
   ContributorSet ranks;
   Reason why = Reason::none;
   std::optional<RoundShape> instead{};  // schema: what most others have …
-  std::optional<RoundShape> against{};  // … or one half, and this the other one: then all are out
+  // … or in a tie, the other half's call; then all are evicted.
+  std::optional<RoundShape> against{};
 };
-// The sender's word on the next view (fault/membership/view_change.hpp).
+// The sender's announcement in a view change (fault/membership/view_change.hpp).
 struct Next {
   Rank coordinator;                // from whom alone it takes the view …
   std::uint64_t reached = 0;       // … and passes no boundary after this one before …
   std::optional<NextView> view{};  // … or the view, if it has it
   bool operator==(const Next&) const = default;
 };
-// From rank 0 of a group on one host: where the memory for huddles is
+// Rank 0 of a group on one host announces the memory of the fast path
 // (engine/fast_path/fast_path.hpp).
 struct FastPathMemory {
   std::uint32_t handle = 0;

@@ -21,7 +21,7 @@ class CreditQueue {
   struct Item {
     Seq seq;
     ChunkIndex chunk;
-    Rank owner;  // of the shard: a reducer that stands in for others gets parts of several
+    Rank owner;  // of the shard; a successor gets chunks of several shards
   };
   using Key = std::pair<Seq, ChunkIndex>;
 
@@ -42,12 +42,12 @@ class CreditQueue {
     if (at == queue_.begin() || !same(*std::prev(at))) queue_.insert(at, item);
   }
 
-  // The next one, if it may go now with so many credits, its own at most.
+  // Returns the next item if `credits`, or the item's own limit if that is lower, allow sending it.
   //
-  // A reducer that takes over a shard in the middle of a round may get its parts from everybody in
-  // another order. If the credits of two senders are spent on different chunks there, each of these
-  // waits for the other sender. So the lowest chunk needs no credit: all senders reach the lowest
-  // one that is open at the reducer, and it closes.
+  // A successor that takes over a shard in the middle of a round may get its chunks in a different
+  // order from each sender. If two senders spend their credits on different chunks, each chunk
+  // waits for the other sender. The lowest chunk therefore needs no credit: all senders reach the
+  // lowest chunk that is open at the reducer, which can then complete it.
   const Item* next(std::uint32_t credits = kInternetCredits) const {
     if (queue_.empty()) return nullptr;
     const Item& item = queue_.front();

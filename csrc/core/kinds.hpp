@@ -6,8 +6,9 @@
 
 namespace papilio {
 
-// Is it a mean, or one times the number of ranks, of floats? Then it can be weighted, and does
-// without a rank. Integer sums are scaled too; otherwise the next rank stands in for a lost one.
+// Whether the call is a mean of floats, or such a mean times the number of ranks. It can then be
+// weighted, and can omit a rank. Integer sums are scaled too. In other calls, the next rank
+// substitutes for a lost one.
 inline bool averages(const RoundShape& shape) {
   const bool linear =
       shape.op == ReduceOp::sum || shape.op == ReduceOp::avg || shape.op == ReduceOp::premul_sum;

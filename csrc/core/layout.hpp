@@ -52,8 +52,8 @@ inline constexpr std::uint32_t kCredits = 4;
 inline constexpr std::uint32_t kInternetCredits = 32;
 constexpr std::uint32_t creditsFor(bool internet) { return internet ? kInternetCredits : kCredits; }
 
-// Who reduces a chunk, and who does when that rank is out: its owner, then all others in ring
-// order. Each part of a shard begins with another one, so that they share the owner's work.
+// The order in which ranks become a chunk's reducer: its owner, and then all others in ring order.
+// Each chunk of a shard begins with a different successor, so that they share the owner's work.
 class Succession {
  public:
   // `turn`: which of the n - 1 others comes first.
@@ -134,7 +134,7 @@ class Layout {
   Rank sole_owner_{};
   bool small_ = true;           // one chunk
   bool sole_ = true;            // all is one rank's
-  std::optional<Rank> second_;  // the first who stands in for any owner
+  std::optional<Rank> second_;  // the first successor of any owner
   const LinkPlan* shares_ = nullptr;
   std::uint64_t shard_elems_ = 0;
   std::uint64_t chunk_elems_ = 0;

@@ -1,5 +1,5 @@
-// Time as an argument. The core rooms never read a clock: the engine passes `Time`, which counts
-// ACTIVE time of this process (a frozen process does not age its peers).
+// Time is an argument, because the pure modules never read a clock. The engine passes `Time`, which
+// counts this process's active time, so a frozen process does not consider its peers late.
 #pragma once
 
 #include <chrono>

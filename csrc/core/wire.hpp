@@ -1,6 +1,6 @@
-// Header of every message on the data lane: 64 bytes, little-endian, its last word a CRC32C of the
-// other 60 and of the extension. The size of that follows from type and flags alone.
-// Nothing here is trusted before parse() said yes.
+// The header of every data message. It has 64 little-endian bytes, of which the last four are a
+// CRC32C of the other 60 and of the extension. The type and the flags determine the extension's
+// size. No field is trusted until parse() has accepted the header.
 #pragma once
 
 #include <array>
@@ -57,8 +57,8 @@ struct DataHeader {
   // (fault/validation/digest_check.hpp).
   std::uint16_t result_digest = 0;
 
-  // Extension of a contribution, and of a result with kPassedOn: lets its maker open the round
-  // before its own rank enters.
+  // The extension of a contribution, and of a result with kPassedOn. It lets the reducer open the
+  // round before its own rank enters.
   RoundShape shape;
   // Extension of a result: who is in it, and the sum of their weights. With kOfHost that of a
   // contribution: whose data it is. With kFromRelay, a contribution has `weight_sum` too.

@@ -1,5 +1,5 @@
-// What other threads ask of the one that drives the engine: a callable without arguments that runs
-// once. The call of a collective, with its request, has room in it and allocates nothing.
+// A request from another thread to the thread that drives the engine: a callable without arguments
+// that runs once. A collective's call and its request fit into it without an allocation.
 #pragma once
 
 #include <cstddef>

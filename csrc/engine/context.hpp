@@ -41,8 +41,8 @@ struct EngineContext {
   std::multimap<Time, std::function<void()>> timers;
   // A name is a literal, so nearly always the same pointer: found without comparing its letters.
   std::vector<std::pair<const char*, double>> counters;
-  Time moved{};               // when a data lane last did something
-  std::uint64_t emptied = 0;  // how often the data lanes had nothing more to read
+  Time moved{};               // when a transport last did something
+  std::uint64_t emptied = 0;  // how often the transports had nothing more to read
 };
 
 }  // namespace papilio::engine

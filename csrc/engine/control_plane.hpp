@@ -1,5 +1,6 @@
-// Liveness and small messages: one authenticated connection per pair of processes, and the one
-// place where the progress thread sleeps. Implemented by the control room (and a fake in tests).
+// Detects failures and carries small messages, over one authenticated connection per pair of
+// processes. It is also the only place where the progress thread sleeps. The module `control`
+// implements it, and the tests have a fake.
 #pragma once
 
 #include <cstddef>
@@ -39,7 +40,7 @@ enum class DownCause : std::uint8_t {
 };
 const char* name(DownCause cause);
 
-// In a ping: what its sender has got from the receiver over the data lane.
+// A ping reports what its sender has received from the peer through the transport.
 struct TransportNote {
   std::uint64_t messages = 0;
   Duration quiet{};  // since data last came from anybody, or went to anybody

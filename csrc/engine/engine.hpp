@@ -1,5 +1,6 @@
-// The engine: one per process, one progress thread. Feeds events to the groups' protocol machines
-// and performs their effects on the two lanes. Knows nothing of torch.
+// Each process has one engine with one progress thread. It feeds events to the groups' protocol
+// machines, and performs their effects on the transport and the control plane. It does not know
+// torch.
 #pragma once
 
 #include <cstdint>
@@ -28,8 +29,8 @@ namespace papilio::engine {
 
 class Clipping;  // engine/validation/clipping.hpp
 
-// How the engine gets its lanes; both factories run on the progress thread. The drive lock outlives
-// them.
+// Creates the engine's transport and control plane. Both factories run on the progress thread, and
+// the drive lock outlives what they create.
 struct TransportFactory {
   std::function<std::unique_ptr<Transport>(TransportObserver&, ProcessId self)> transport;
   std::function<std::unique_ptr<ControlPlane>(ControlObserver&, PeerHello self, DriveLock&)>
@@ -85,8 +86,8 @@ struct Places {
   const std::byte* own = nullptr;
   std::vector<std::byte*> all{};
   std::shared_ptr<const void> holds{};  // memory that belongs to the request
-  // Of a broadcast, but at its root: room for the tensor as it was. That is what this rank gives if
-  // it comes to stand in, and what it has after an error.
+  // A broadcast saves the tensor's old content here, except at its root. This rank sends that
+  // content if it becomes the root's substitute, and restores it after an error.
   std::byte* before = nullptr;
   // Edits the report of a successful call before anybody can read it. It must not block. The
   // reports that it adds to `further` follow that one in the history, because one call can stand
@@ -120,7 +121,7 @@ struct StrictPhase {
     std::byte* recv = nullptr;
     std::uint64_t recv_bytes = 0;
     bool scratch = false;  // nobody reads `recv` unless all is well: damaged bytes may get there
-    // Room for what `recv` had, which it has again if the collective ends with an error.
+    // The old content of `recv` is saved here, and restored if the collective ends with an error.
     std::byte* before = nullptr;
   };
   // Bytes of memory that a rank goes through: what it sends is copied to be sent, what comes is
@@ -168,7 +169,7 @@ struct MessageRequest {
   std::optional<Rank> peer;  // nullopt: receive from anybody
   std::int32_t tag = 0;
   std::byte* data = nullptr;
-  std::uint64_t bytes = 0;  // to receive: the most there is room for
+  std::uint64_t bytes = 0;  // for a receive, the capacity
   bool exact = false;       // … and no less will do
   RoundShape shape;         // for the report
   bool awaited = false;     // as above
@@ -201,7 +202,7 @@ class Group;
 // Thread-safe. Every call returns in bounded time.
 class Engine {
  public:
-  // Starts the progress thread; throws std::runtime_error when a lane can not be opened.
+  // Starts the progress thread; throws std::runtime_error when a transport can not be opened.
   static std::shared_ptr<Engine> start(EngineConfig config);
   virtual ~Engine() = default;
 

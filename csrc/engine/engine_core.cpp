@@ -105,7 +105,7 @@ void EngineCore::runGuarded(Action action) noexcept {
 bool EngineCore::step() {
   advanceClock();
   bool busy = runCommands();
-  // What others wait for goes out before anything else is done.
+  // Messages that other ranks wait for are sent before any other work.
   sends_.pumpDirty();
   if (context_.links != nullptr) busy = context_.links->deliver() || busy;
   for (int round = 0; round < 8; ++round) {
@@ -195,12 +195,12 @@ void EngineCore::sleep() {
 void EngineCore::doze(Duration planned) {
   if (trace_) trace_->flush();
   const Time before = context_.clock.now();
-  // Whoever drives, or is about to, looks after the data lanes.
+  // The thread that drives, or is about to, watches the transport.
   const bool armed = drive_lock_.wanted() ||
                      (driver_ == Driver::none ? armProgress() : context_.transport->armWaiter()) ||
                      driver_ == Driver::awake;
-  // Usually something just arrived. A lane that refuses again and again (it is closing endpoints)
-  // must not cost a whole core.
+  // Usually something just arrived. A transport that refuses again and again (it is closing
+  // endpoints) must not cost a whole core.
   if (!armed && ++refusals_ < kRefusalLimit) return;
   const bool naps = !armed || criesWolf();
   if (!naps) refusals_ = 0;
@@ -217,7 +217,7 @@ void EngineCore::doze(Duration planned) {
   countWakeUp(before);
 }
 
-// The descriptor says ready, the lane has nothing: seen with UCX after a peer's death.
+// The descriptor can be ready although the transport has nothing, as with UCX after a peer's death.
 bool EngineCore::criesWolf() {
   if (idle_wakeups_ < kSpinLimit) return false;
   context_.count("spins");
@@ -239,7 +239,7 @@ bool EngineCore::armProgress() {
   return quiet() ? context_.transport->armIdle() : context_.transport->arm();
 }
 
-// What the lanes show only to those who look matters while something is waited for.
+// Some events of a transport show only when it is polled. They matter while this rank waits.
 Time EngineCore::looksAgain() const {
   const Duration longest = context_.transport->longestSleep();
   return longest == Duration::max() || quiet() ? kNever : context_.clock.now() + longest;

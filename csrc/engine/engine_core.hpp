@@ -31,7 +31,7 @@ class EngineCore final : public Engine,
   explicit EngineCore(EngineConfig config);
   ~EngineCore() override;
 
-  void launch();  // throws std::runtime_error when a lane can not be opened
+  void launch();  // throws std::runtime_error when a transport can not be opened
 
   std::string localRecord() const override { return context_.record; }
   std::shared_ptr<Group> createGroup(GroupConfig config) override;
@@ -191,7 +191,7 @@ class EngineCore final : public Engine,
   Time due_{};     // nothing is to be done before, unless something happens
   Time ticked_{};  // when deadlines were last looked at
   bool stopping_ = false;
-  bool stopped_ = false;        // the lanes are gone
+  bool stopped_ = false;        // the transports are gone
   std::exception_ptr failure_;  // of a driver: the progress thread ends with it
   enum class Driver : std::uint8_t { none, awake, asleep };
   std::atomic<Driver> driver_{Driver::none};  // one that has lost the drive lock leaves without it

@@ -133,7 +133,7 @@ void EngineCore::handBack() {
   if (!attended || nextDeadline() < progress_until_) wakeProgress();
 }
 
-// The lanes stay as they are, armed for whoever sleeps.
+// The transports remain armed for the thread that sleeps.
 bool EngineCore::stepIn() {
   if (!origin_.here() || drive_lock_.mine() || !drive_lock_.tryLock()) return false;
   if (noCommands() && !stopping_ && !stopped_ && !failure_) return true;

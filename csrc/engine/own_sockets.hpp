@@ -1,6 +1,6 @@
-// Sockets to other processes, of the lanes. Whatever this process starts must not keep them open
-// when it has died: the others would go on to wait for it. Programs that it executes do not get
-// them, and a child by fork() lets go of its copies at once (origin.cpp).
+// The transports' sockets to other processes. A child process must not keep them open after this
+// one has died, because the peers would continue to wait. Executed programs do not inherit them,
+// and a forked child closes its copies at once (origin.cpp).
 #pragma once
 
 #include <fcntl.h>

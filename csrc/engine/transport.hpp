@@ -1,5 +1,5 @@
-// The data lane as the engine needs it. Implemented by ucx_transport, and by a fake in the tests.
-// One thread at a time calls it: the one that holds the drive lock.
+// The engine's interface for sending data. The transport modules implement it, and the tests have a
+// fake. Only the thread that holds the drive lock calls it.
 #pragma once
 
 #include <cstddef>
@@ -29,7 +29,7 @@ inline constexpr std::size_t kWorthHolding = 64 * 1024;
 // to whoever else does so often.
 inline constexpr Duration kYieldEvery = std::chrono::microseconds(15);
 
-// Memory that a lane can send from without a copy; the engine stages in it.
+// Memory that a transport can send from without a copy; the engine stages in it.
 class Arena {
  public:
   virtual ~Arena() = default;
@@ -39,7 +39,7 @@ class Arena {
   virtual void giveBack(std::byte* data, std::uint32_t bytes) = 0;
 };
 
-// Memory that several processes of a host write to, zero at first. Does not need its lane.
+// Zeroed memory that several processes of a host write to. It may outlive its transport.
 class CommonMemory {
  public:
   virtual ~CommonMemory() = default;
@@ -56,14 +56,14 @@ struct TransportObserver {
                          std::span<const std::byte> payload) = 0;
   // What a peer gave to sendFrame(); valid during the call.
   virtual void onTransportFrame(PeerId from, std::span<const std::byte> frame) = 0;
-  // The kernel has all of that send, and goes on to read its payload. It takes no room in the
-  // window any more; onSendDone() may be as late as the peer's next message.
+  // The kernel has accepted the whole send, and still reads its payload. The send no longer counts
+  // against the window, and onSendDone() may come as late as the peer's next message.
   virtual void onSendQueued(SendToken) {}
   // Header and payload memory of that send are free. Runs exactly once for each accepted send,
   // whatever happens to the peer. `delivered`: false when it failed or was cancelled; then the
   // kernel may still read the pages of the payload, which can be given up but not written to.
   virtual void onSendDone(SendToken token, bool delivered) = 0;
-  // The lane to that peer is broken for good (once per peer); later sends are refused.
+  // The transport to that peer is broken for good (once per peer); later sends are refused.
   virtual void onPeerError(PeerId peer, const std::string& why) = 0;
   // Its process has ended, though the kernel may not be through with it (once per peer).
   virtual void onPeerEnded(PeerId peer) = 0;
@@ -88,18 +88,18 @@ class Transport {
   virtual std::vector<std::byte> setRoute(ProcessId /*process*/, const Route& /*route*/) {
     return localAddress();
   }
-  // Opens the lane to a peer process. Never blocks; errors come by onPeerError.
+  // Opens the transport to a peer process. Never blocks; errors come by onPeerError.
   virtual void connect(PeerId peer, ProcessId process, std::span<const std::byte> address) = 0;
   // Stops posting to the peer. With `process_is_dead` its pending sends are also torn down (their
   // onSendDone runs soon); a live peer's endpoint is kept.
   virtual void disconnect(PeerId peer, bool process_is_dead) = 0;
   // Hands over one message. `header` and `payload` stay valid until onSendDone(token). May run
-  // onSendDone inside. False: refused (no lane), onSendDone will not run.
+  // onSendDone inside. False: refused (no transport), onSendDone will not run.
   virtual bool send(PeerId peer, std::span<const std::byte> header,
                     std::span<const std::byte> payload, SendToken token) = 0;
-  // Sends a control message, of which nothing needs to stay valid, where that is faster than a
-  // connection. False: not this way. Frames to one peer arrive in order, or that lane breaks.
-  // `urgent`: it wakes the peer from armIdle() too.
+  // Sends a copy of a control message, if that is faster than the control connection, and otherwise
+  // returns false. Frames to one peer arrive in order unless the transport to it breaks. An
+  // `urgent` frame also wakes the peer from armIdle().
   virtual bool sendFrame(PeerId, std::span<const std::byte>, bool urgent) {
     static_cast<void>(urgent);
     return false;
@@ -112,8 +112,8 @@ class Transport {
   virtual std::shared_ptr<const void> refer(std::span<const std::byte>) { return nullptr; }
   // That peer reads payloads where they were staged; or the kernel does, on their way to it.
   virtual bool readsInPlace(PeerId) const { return false; }
-  // For peers that read in place: new memory of so many bytes, or that of one of them. Null: this
-  // lane has none. Throw std::runtime_error.
+  // These create shared memory of that size, or open that of a peer which reads in place. They
+  // return null if this transport has none, and throw std::runtime_error.
   virtual std::unique_ptr<CommonMemory> makeCommon(std::uint64_t) { return nullptr; }
   virtual std::unique_ptr<CommonMemory> openCommon(PeerId, std::uint32_t, std::uint64_t) {
     return nullptr;
@@ -135,8 +135,8 @@ class Transport {
   // arm() while nothing is open here. What lies there and what comes from this host then makes
   // eventFd() readable only when its sender has nothing else to do and sleeps too.
   virtual bool armIdle() { return arm(); }
-  // arm() for a thread that drives in place of the progress thread: what comes over a lane that is
-  // in use makes waiterFd() readable instead. -1: there is none, everything shows at eventFd().
+  // Like arm(), for a thread that drives in place of the progress thread. Events of a transport
+  // that is in use then make waiterFd() readable. If that is -1, all events show at eventFd().
   virtual bool armWaiter() { return arm(); }
   virtual int waiterFd() const { return -1; }
   // Such a thread begins. What shows at eventFd() by now is left to the one that sleeps there.
@@ -147,7 +147,8 @@ class Transport {
   virtual Duration longestSleep() const { return Duration::max(); }
   // "ucx tcp/lo" once known; for peers() and logs.
   virtual std::string transportName(PeerId peer) const = 0;
-  // Where to stage what this lane is to send; nullptr for any memory. Lives as long as the lane.
+  // Where to stage what this transport is to send; nullptr for any memory. Lives as long as the
+  // transport.
   virtual Arena* arena() { return nullptr; }
   // Adds its counters by name ("bytes.ucx.sent").
   virtual void addStats(std::map<std::string, double>& out) const { static_cast<void>(out); }

@@ -201,7 +201,7 @@ RoundError Machine::quorumError() const {
           " members are left, fewer than min_peers=" + std::to_string(config_.options.min_peers)};
 }
 
-// Control lane and processes.
+// Control messages and processes.
 
 void Machine::control(Time now, Rank from, const ControlBody& body) {
   now_ = now;

@@ -67,12 +67,12 @@ struct MachineCounters {
   std::uint64_t dropped_malformed = 0, dropped_corrupt = 0, dropped_unexpected = 0;
   std::uint64_t left_behind = 0;   // ranks without which the others went on because they were slow
   std::uint64_t stalls = 0;        // waits without progress for a patience
-  std::uint64_t from_outside = 0;  // messages of ranks that are out …
+  std::uint64_t from_outside = 0;  // messages of evicted ranks …
   std::uint64_t of_wrong_model = 0;  // … for their model
   std::uint64_t of_banned = 0;       // of ranks whose data does not count here
   std::uint64_t bans = 0;            // for their model, or by the user
   std::uint64_t passed_on = 0;       // results that this rank gave instead of its data
-  std::uint64_t stood_in = 0;        // parts that it made in the place of another rank
+  std::uint64_t stood_in = 0;        // chunks that it reduced as a successor
   std::uint64_t kept_bytes = 0;      // that it keeps its own value of, after an error
   std::uint64_t equivocations = 0;   // shards of which another rank got other results than this one
 };
@@ -111,7 +111,7 @@ class Machine {
   // Evicts a rank at once. Unless it is a miner, all members must have agreed on that.
   void expel(Time now, Rank rank);
 
-  // Data lane.
+  // Data messages.
   Admission judge(Time now, Rank from, const DataHeader& header);
   void onAccepted(Time now, Rank from, const DataHeader& header, bool intact);
   // Reports of the engine about effects it performed.
@@ -122,7 +122,7 @@ class Machine {
                  const ContributorSet& from);
   void onBlocksPosted(Time now, Rank to, Seq seq, std::uint16_t phase);
 
-  // Control lane and process liveness.
+  // Control messages and process liveness.
   void control(Time now, Rank from, const ControlBody& body);
   void onPeerUp(Time now, Rank rank, Incarnation incarnation);
   void onPeerGone(Time now, Rank rank, Reason reason, const std::string& evidence);
@@ -144,7 +144,7 @@ class Machine {
   const Members& members() const { return members_; }
   const MachineCounters& counters() const { return counters_; }
   ViewNumber view() const { return config_.view; }
-  // Contributors, weight and maker, for the header of an outgoing RESULT.
+  // Returns the contributors, weight and reducer for the header of an outgoing RESULT.
   DataHeader resultHeader(Seq seq, SchemaHash schema, ChunkIndex chunk) const;
   // Shape, weight and whose data it is, for the header of an outgoing CONTRIB. With kListens it has
   // no payload.
@@ -241,7 +241,7 @@ class Machine {
   Members members_;
   MachineCounters counters_;
   Effects effects_;
-  Effects spare_effects_;                  // empty, with room
+  Effects spare_effects_;                  // empty, but allocated
   std::vector<ReportChunk> spare_chunks_;  // the same, for a report
   std::pmr::map<Seq, StrictRound> strict_{&memory_};
   std::pmr::map<Seq, Time> ceilings_{&memory_};  // of all calls that this rank is in

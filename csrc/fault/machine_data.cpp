@@ -172,7 +172,8 @@ void Machine::onReduced(Time now, Seq seq, SchemaHash schema, ChunkIndex chunk,
   core_.onReduced(now, seq, chunk, made);
 }
 
-// How far behind the median each came to this round, by the first part that is made here.
+// Measures how far behind the median each rank entered this round, at the first chunk that this
+// rank reduces.
 void Machine::compareArrivals(Seq seq, const std::pmr::map<Rank, Given>& given) {
   const auto local = locals_.find(seq);
   if (local == locals_.end() || std::exchange(local->second.compared, true) || given.size() < 2) {

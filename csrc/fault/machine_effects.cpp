@@ -1,4 +1,4 @@
-// What the roster decides, as effects and reports of the engine.
+// Translates the protocol's decisions into effects and reports for the engine.
 #include <algorithm>
 #include <array>
 #include <cstdio>
@@ -42,7 +42,7 @@ void Machine::notify(EventKind kind, Rank rank, Reason reason, Seq seq, std::str
   effects_.emplace_back(effect::Notify{{kind, rank, reason, seq, std::move(detail)}});
 }
 
-// A rank to which no way leads is on the roster until the chair has decided.
+// An unreachable rank remains a live member until the coordinator has decided.
 void Machine::translate(const protocol::effect::SendContribution& e) {
   if (members_.gone(e.to)) return;
   if (e.result) {
@@ -143,7 +143,8 @@ void Machine::reportLiveMembers() {
   effects_.emplace_back(effect::LiveMembersChanged{core_.liveMembers().in(), misses});
 }
 
-// The calls that fail say it; those that are not the roster's must not wait for anybody.
+// The failing calls report the eviction. Calls that protocol::Machine does not run must not wait
+// for any rank.
 void Machine::onLeftBehind(Reason reason) {
   if (reason != Reason::schema && reason != Reason::left) {
     notify(EventKind::isolated, members_.me(), reason, newest_,
@@ -152,7 +153,7 @@ void Machine::onLeftBehind(Reason reason) {
   }
   for (auto& [seq, round] : strict_) round.fail(core_.whyOut(&round.shape()));
   reportLiveMembers();
-  for (const auto& [rank, why] : evidence_) {  // the others would have said whether they are out
+  for (const auto& [rank, why] : evidence_) {  // the others would have reported their eviction
     goOnWithout(rank, Reason::dead, why);
   }
 }

@@ -16,7 +16,8 @@ StrictRound* Machine::runningStrict(Seq seq) {
   return it != strict_.end() && it->second.runs() ? &it->second : nullptr;
 }
 
-// nullptr: it is over here; or this rank has called something else, and the chair will find out.
+// Returns nullptr if the round is over here, or if this rank has made another call, which the
+// coordinator will detect.
 StrictRound* Machine::openStrict(Seq seq) {
   if (seq > newest_ && seq.value <= newest_.value + protocol::Machine::kFar) {
     return &strict_.try_emplace(seq, members_, seq, effects_).first->second;

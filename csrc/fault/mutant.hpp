@@ -7,7 +7,7 @@
 #include <string_view>
 
 namespace papilio::fault {
-inline std::string_view mutant;  // the rule that is off; single-threaded, like all of this room
+inline std::string_view mutant;  // the disabled rule; this module is single-threaded
 }  // namespace papilio::fault
 
 #define PAPILIO_MUTANT(rule) (::papilio::fault::mutant == #rule)

@@ -47,7 +47,7 @@ struct Operation {
   Seq id;
   std::optional<Rank> peer;  // nullopt: a receive from anybody
   std::int32_t tag = 0;
-  std::uint64_t bytes = 0;  // of a receive: what it has room for
+  std::uint64_t bytes = 0;  // for a receive, the capacity
   bool exact = false;       // a receive that takes no shorter message
   Time deadline{};
 };

@@ -35,7 +35,7 @@ void StrictRound::enter(StrictSpec spec, SchemaHash schema, RoundError error) {
   awaited_.forEach([&](Rank to) {
     out_.emplace_back(effect::SendControl{to, msg::Enter{seq_, shape(), counted_on_}});
   });
-  // Who is out for its model was outvoted before.
+  // A rank that was evicted for its model has been outvoted before.
   std::erase_if(enters_,
                 [&](auto& one) { return members_.goneReason(one.first) == Reason::schema; });
   for (const auto& [from, theirs] : enters_) admit(from, theirs);

@@ -1,6 +1,7 @@
-// How a huddle stands (engine/fast_path/fast_path.hpp): one word that all ranks of a host change by
-// compare-and-swap, so that all learn the same end, whoever stops wherever. It ends `done` when all
-// its parts have been made, or `off` when a rank has given it up before that. Pure.
+// The state of an attempt at the fast path (engine/fast_path/fast_path.hpp). All ranks of a host
+// change this one integer by compare-and-swap, so all see the same outcome, wherever one of them
+// stops. The outcome is `done` when all chunks are reduced, or `off` if a rank has cancelled
+// before. This class is pure.
 #pragma once
 
 #include <cstdint>
@@ -11,7 +12,7 @@
 
 namespace papilio::fault {
 
-// What the machine hears of each rank of a huddle that is done.
+// What the machine learns about each rank from a finished attempt.
 struct Posted {
   Time came;                        // by the clock of the host
   std::uint16_t result_digest = 0;  // what a contribution would have said (digest_check.hpp)
@@ -31,7 +32,7 @@ class Tally {
     if (seq() > round || (word_ & kOff) != 0) return End::off;
     return (word_ & kDone) != 0 ? End::done : End::open;
   }
-  // What follows; nothing where the round has ended, or that part has a maker.
+  // These return the next state, or nothing if the round has ended or the chunk is already claimed.
   std::optional<Tally> withClaim(Seq round, std::uint32_t chunk) const {
     if (endOf(round) != End::open || (of(round) & kClaimed << chunk) != 0) return std::nullopt;
     return Tally(of(round) | kClaimed << chunk);
@@ -47,7 +48,8 @@ class Tally {
   }
 
  private:
-  // From the lowest bit: two flags, how many parts are made, which have a maker, the round.
+  // From the lowest bit: two flags, the number of reduced chunks, the claimed chunks, and the
+  // round.
   static constexpr std::uint64_t kOff = 1, kDone = 2, kMade = 4, kClaimed = 64;
   static constexpr std::uint64_t kRound = kClaimed << kMostChunks;
   static_assert(kMostChunks < kClaimed / kMade);

@@ -12,8 +12,9 @@ std::string hostName();
 std::string resolved(const std::string& name);
 
 struct Ports {
-  std::uint16_t listen = 0;  // for the control connection; the next one is the data lane's. 0: any
-  std::string control;       // "address:port" by which others reach the two; empty: as they are
+  // For the control connection, or 0 for any; the transport uses the next.
+  std::uint16_t listen = 0;
+  std::string control;  // "address:port" by which others reach the two; empty: as they are
   std::string data;
 };
 

@@ -19,7 +19,7 @@ struct Settings {
   fault::GroupOptions group;
   std::string fingerprint;
   std::string interface;
-  std::string listen;    // port of the control listener; the data lane's is the next one
+  std::string listen;    // the port of the control listener; the transport uses the next
   std::string announce;  // where the others reach it, if elsewhere
   std::string transport = "auto";
   std::string encryption = "auto";

@@ -1,4 +1,4 @@
-// How this process talks to others: its data lanes and its control lane, ready for the engine.
+// Creates the transports and the control plane through which this process reaches others.
 #pragma once
 
 #include <functional>

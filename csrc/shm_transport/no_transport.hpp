@@ -1,4 +1,4 @@
-// In the place of the other lane, where there is none: reaches nobody, and says why.
+// Replaces a missing network transport. It reaches no peer, and reports why.
 #pragma once
 
 #include <string>

@@ -16,7 +16,7 @@
 
 namespace papilio::shm {
 
-// Belongs to the thread that drives the lane for as long as the process lives (LifeSign).
+// Belongs to the thread that drives the transport for as long as the process lives (LifeSign).
 class OwnSegment final : public engine::Arena {
  public:
   OwnSegment();  // throws std::runtime_error

@@ -1,5 +1,5 @@
-// What a peer of the same host needs to reach a segment, put in front of the address of the other
-// lane. Comes over the authenticated control connection, and is still checked.
+// What a peer on the same host needs to reach a segment. It precedes the address of the other
+// transport. It is validated, although it comes over the authenticated control connection.
 #pragma once
 
 #include <cstddef>

@@ -20,13 +20,13 @@ namespace papilio::shm {
 namespace {
 
 constexpr int kBatch = 32;  // messages from one peer before the others are looked at
-// Without a sleep, the other lane's descriptor is looked at once in so many calls.
+// Without a sleep, the other transport's descriptor is looked at once in so many calls.
 constexpr unsigned kLookEvery = 256;
 constexpr Duration kLookForEnds = 10ms;
 // Pages of peers' segments that are mapped here count as resident memory of this process.
 constexpr std::uint64_t kMappedBytes = 80ULL << 20;
 
-// It also observes the other lane, whose end is not that of peers that share memory.
+// It also observes the other transport, whose end is not that of peers that share memory.
 class ShmTransport final : public engine::Transport, public engine::TransportObserver {
  public:
   ShmTransport(Config config, engine::TransportObserver& observer, const TransportOpener& other)
@@ -110,8 +110,9 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
     return it == links_.end() ? nullptr : shm::openCommon(it->second->pid(), handle, bytes);
   }
 
-  // The peer may hold contributions until those of others have come. Credits bound them; room for
-  // less than these, and for the results beside them, would let two senders wait for each other's.
+  // The peer may hold contributions until those of other ranks arrive, up to the limit of the
+  // credits. A window smaller than these and their results would let two senders wait for each
+  // other.
   std::uint64_t window(PeerId peer) const override {
     return readsInPlace(peer) ? 4ULL << 20 : other_->window(peer);
   }
@@ -161,7 +162,7 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
     if (sleeperOf(sleep_) == Sleeper::idle) say(Sleeper::nobody);
   }
 
-  // Where the peers of the other lane run is not known.
+  // Where the peers of the other transport run is not known.
   bool sharesProcessor() override {
     if (!segment_ || !wakers_->otherQuiet()) return true;
     const int here = sayProcessor();
@@ -215,7 +216,7 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
                    .nonce = segment().nonce()};
   }
 
-  // What the other lane reports.
+  // What the other transport reports.
   void onMessage(PeerId from, std::span<const std::byte> header,
                  std::span<const std::byte> payload) override {
     observer_.onMessage(from, header, payload);
@@ -320,7 +321,7 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
     return true;
   }
 
-  // Peers without another lane that have not mapped this process.
+  // Peers without another transport that have not mapped this process.
   void giveUpOnClosed() {
     if (unopened_.empty()) return;
     const auto now = std::chrono::steady_clock::now();
@@ -359,8 +360,8 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
     return true;
   }
 
-  // Ends a sleep, and finds out whether the other lane has something: to progress it each time, and
-  // to arm it before each sleep, would cost system calls for a lane that is mostly idle.
+  // Ends a sleep, and checks whether the other transport has events. Progressing it each time, and
+  // arming it before each sleep, would cost system calls although it is mostly idle.
   void look() {
     const Sleeper slept = sleeperOf(sleep_);
     if (slept != Sleeper::nobody) say(Sleeper::nobody);
@@ -430,7 +431,7 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
     for (SendToken token; link.takePending(token);) observer_.onSendDone(token, false);
   }
 
-  // What was sent before the peer had mapped this process, and has no other lane.
+  // What was sent before the peer had mapped this process, and has no other transport.
   std::uint32_t sendWaiting() {
     if (waiting_.empty()) return 0;
     std::uint32_t events = 0;
@@ -468,14 +469,14 @@ class ShmTransport final : public engine::Transport, public engine::TransportObs
   std::unique_ptr<engine::Transport> other_;
   bool has_other_ = false;  // else it reaches nobody
   std::optional<Wakers> wakers_;
-  std::unique_ptr<OwnSegment> segment_;  // none: only the other lane
+  std::unique_ptr<OwnSegment> segment_;  // none: only the other transport
   std::unordered_map<PeerId, std::shared_ptr<Link>> links_;
   std::vector<Link*> order_;
   std::vector<std::uint32_t> free_slots_;
   bool has_new_peer_ = false;
   std::vector<std::pair<PeerId, std::string>> errors_;
   std::deque<Waiting> waiting_;
-  // For peers that share memory, but with the other lane now: it may fail.
+  // These sends to peers that share memory use the other transport for now, which may fail.
   std::unordered_map<SendToken, Waiting> lent_;
   std::unordered_set<PeerId> alone_;  // those have only shared memory
   std::vector<std::pair<PeerId, std::chrono::steady_clock::time_point>> unopened_;  // until when

@@ -37,7 +37,7 @@ Wakers::One::One(int other_fd) : epoll(epoll_create1(EPOLL_CLOEXEC)) {
 Wakers::One::~One() { close(epoll); }
 
 void Wakers::watchOther(Sleeper who) {
-  // A lane that is not in use stays with the progress thread, which saves the system calls.
+  // A transport that is not in use stays with the progress thread, which saves the system calls.
   if (who == Sleeper::waiter && otherQuiet()) return;
   const One* next = who == Sleeper::nobody ? nullptr : &of(who);
   if (next == watcher_) return;

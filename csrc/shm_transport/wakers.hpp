@@ -1,6 +1,6 @@
-// What ends the sleep of the progress thread, and that of a thread that drives in its place: for
-// each a doorbell, and for one of them at most the descriptor of the other lane. While somebody is
-// at work on that lane nobody is woken for it: two threads would take turns, each with cold caches.
+// Wakes the progress thread, or a thread that drives in its place. Each has a doorbell, and at most
+// one also has the other transport's descriptor. While a thread works on that transport, none is
+// woken for it, because two threads would take turns with cold caches.
 #pragma once
 
 #include "shm_transport/doorbell.hpp"
@@ -15,7 +15,7 @@ class Wakers {
 
   int fd(Sleeper who) const { return of(who).epoll; }  // to sleep on
   int bellFd(Sleeper who) const { return of(who).bell.writeFd(); }
-  // The other lane is armed, and wakes that one; `nobody`: it may have work.
+  // The other transport is armed, and wakes `who`. With `nobody`, it may have work.
   void watchOther(Sleeper who);
   bool otherQuiet() const { return watcher_ != nullptr; }
   // Takes note of what has shown, after that one's sleep or without any.

@@ -41,8 +41,8 @@ struct StreamCommons {
 
 class Stream {
  public:
-  // Lent and not known to be taken. Beyond that payloads are copied, so nothing ever waits for a
-  // receiver's word, and a far or frozen peer keeps little memory.
+  // The limit on lent bytes that the receiver has not acknowledged. Further payloads are copied, so
+  // no send waits for an acknowledgement, and a distant or frozen peer retains little memory.
   static constexpr std::uint64_t kMostLent = 2ULL << 20;
   static constexpr std::uint64_t kMostLentToAll = 16ULL << 20;
 

@@ -27,7 +27,7 @@ class EndpointTable {
   // before this, if that is still good. False: the peer has no open one, or the second
   // connection is not established yet. It never will be if the peer is behind NAT.
   bool detour(PeerId peer);
-  // nullptr when there is no lane (any more).
+  // nullptr when there is no transport (any more).
   ucp_ep_h get(PeerId peer) const;
   struct Way {
     std::string transport;  // "tcp"

@@ -1,4 +1,4 @@
-// UCX's functions, found when they are first needed: without UCX the other lanes work all the same.
+// UCX's functions are loaded at their first use, so the other transports also work without UCX.
 #pragma once
 
 #include <ucp/api/ucp.h>

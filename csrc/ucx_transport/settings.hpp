@@ -1,5 +1,6 @@
-// The settings of our UCX context: this room's choice, and PAPILIO_UCX_* of the user. UCX_*
-// variables and ucx.conf are for other programs, MPI say, and count for nothing here.
+// The settings of our UCX context come from this module and from the user's PAPILIO_UCX_*
+// variables. UCX_* variables and ucx.conf are meant for other programs, such as MPI, and are
+// ignored.
 #pragma once
 
 #include <memory>

@@ -52,7 +52,7 @@ class UcxTransport final : public engine::Transport {
   ~UcxTransport() override {
     if (sends_.pending() == 0) return;
     // UCX still uses memory of what did not drain: destroying the worker under it could crash.
-    // Shutdown comes at the end of the process's use of the lane, so keep it instead.
+    // Shutdown comes at the end of the process's use of the transport, so keep it instead.
     for (auto& worker : workers_) static_cast<void>(worker.release());
   }
 

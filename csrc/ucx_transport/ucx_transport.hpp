@@ -1,6 +1,6 @@
-// Data lane over UCX: active messages, eager, one worker per route, one endpoint per peer process.
-// A pair that moves large payloads over TCP gets a stream beside it (streams.hpp).
-// A pair with RDMA cards gets a second endpoint, which it prefers (rdma_links.hpp).
+// The transport over UCX. It uses eager active messages, one worker per route, and one endpoint per
+// peer process. A pair that moves large payloads over TCP also gets a stream (streams.hpp). A pair
+// with RDMA cards gets a second endpoint, which it prefers (rdma_links.hpp).
 #pragma once
 
 #include <cstdint>

@@ -1,4 +1,4 @@
-// What the tests of both data lanes need: payloads, and a thread that serves several lanes.
+// What the tests of both transports need: payloads, and a thread that serves several transports.
 #pragma once
 
 #include <poll.h>
@@ -20,8 +20,8 @@ inline std::vector<std::byte> pattern(std::size_t size, unsigned seed) {
   return out;
 }
 
-// Progresses the lanes, sleeping on their descriptors, until `done`; false after `limit`. A Lane
-// has a `transport`.
+// Progresses the nodes' transports and sleeps on their descriptors until `done`. Returns false
+// after `limit`.
 template <class Node>
 bool pumpNodes(const std::vector<Node*>& nodes, const std::function<bool()>& done,
                std::chrono::milliseconds limit) {

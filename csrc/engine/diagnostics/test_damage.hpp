@@ -1,12 +1,12 @@
-// Damage on the way, for tests (tests/faults/chaos): a bit of a payload is flipped after its
-// checksum was taken and before the lane gets it, so every lane carries it. Belongs to who drives
-// the engine.
+// Corrupts messages for tests (tests/faults/chaos). It flips a bit of a payload after the checksum
+// was computed and before the transport gets it, so it works with every transport. Only the thread
+// that drives the engine uses it.
 //
-// PAPILIO_TEST_DAMAGE=phase:seq:copies, read once for each group. Of each contribution (phase
-// "contributing") or result ("returning") of collective `seq`, the first `copies` that this rank
-// sends to each receiver are damaged. With "to=R" in place of copies, all that rank R gets is, and
-// the checksum is made of the damaged bytes: nothing shows it. Unset, which it is outside of tests,
-// a message costs one comparison.
+// Each group reads PAPILIO_TEST_DAMAGE=phase:seq:copies once. For each contribution (phase
+// "contributing") or result ("returning") of the collective `seq`, the first `copies` that this
+// rank sends to each receiver are corrupted. With "to=R" in place of `copies`, everything for rank
+// R is corrupted before the checksum is computed, so the checksum does not reveal it. If the
+// variable is unset, a message costs one comparison.
 #pragma once
 
 #include <cstdint>
@@ -25,8 +25,8 @@ class TestDamage {
   // Throws std::invalid_argument for a text that it does not understand; nullptr: off.
   explicit TestDamage(const char* text);
 
-  // That message is about to be given to the lane. A damaged payload is a copy: what it came from
-  // may be the result that this rank keeps.
+  // Call this just before the transport gets the message. It corrupts a copy, because the original
+  // may be a result that this rank keeps.
   void onSend(TestPhase phase, DataHeader& header, Rank to, BlockPool& pool, BlockRef& payload) {
     if (header.seq == seq_ && phase == phase_ && payload) [[unlikely]] {
       damage(header, to, pool, payload);

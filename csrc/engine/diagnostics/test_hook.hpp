@@ -1,12 +1,11 @@
-// Points of a round at which a test can hold a rank exactly (tests/faults/chaos). One thread at a
-// time.
+// Points of a round at which a test can hold a rank (tests/faults/chaos). Only one thread at a time
+// may use it.
 //
-// PAPILIO_TEST_HOOK=phase:seq:path, read once for each group. The first time that this rank is in
-// that phase of its collective `seq`, its progress thread writes the phase to the FIFO `path`.at
-// and stands still until a byte comes, or nobody is left to send one, from the FIFO `path`.go.
-// A phase of a huddle holds the calling thread, and in any collective from `seq` on: which of them
-// get there is a matter of timing.
-// Unset, which it is outside of tests, a phase costs one comparison.
+// Each group reads PAPILIO_TEST_HOOK=phase:seq:path once. When this rank first reaches that phase
+// of the collective `seq`, its progress thread writes the phase to the FIFO `path`.at. It then
+// blocks until the FIFO `path`.go delivers a byte or has no writer. A phase of the fast path holds
+// the calling thread instead, in any collective from `seq` on, because timing decides which calls
+// get there. If the variable is unset, a phase costs one comparison.
 #pragma once
 
 #include <cstdint>
@@ -20,14 +19,14 @@ namespace papilio::engine {
 
 enum class TestPhase : std::uint8_t {
   before,        // the call is here, nothing of it has been sent
-  contributing,  // one contribution has been given to the lane, the next ones have not
+  contributing,  // the transport has one contribution, but not the later ones
   reducing,      // all contributions to one chunk are here, it has not been reduced
-  returning,     // one result has been given to the lane, the next ones have not
-  // Of a huddle.
+  returning,     // the transport has one result, but not the later ones
+  // These phases belong to the fast path.
   posted,   // its data is in the common memory
   claimed,  // it is to make a part, and has not
-  halfway,  // it has summed half the slices of a duet
-  taking,   // the huddle is done, the tensor does not have the result
+  halfway,  // it has summed half the slices of a pairwise exchange
+  taking,   // the attempt is done, but the tensor does not have the result
 };
 
 // By the name that it has above; nothing: there is no such phase.
@@ -38,7 +37,8 @@ class TestHook {
   // Throws std::invalid_argument for a text that it does not understand; nullptr: off.
   explicit TestHook(const char* text);
 
-  bool watches(Seq seq) const { return seq == seq_ && phase_ < TestPhase::posted; }  // the long way
+  // In an ordinary round.
+  bool watches(Seq seq) const { return seq == seq_ && phase_ < TestPhase::posted; }
   void at(TestPhase phase, Seq seq) {
     if (seq == seq_ && phase == phase_) [[unlikely]] {
       hold();
@@ -49,7 +49,7 @@ class TestHook {
       hold();
     }
   }
-  // As at(), as soon as what is being produced has been given to the lane: see onPosted().
+  // Like at(), but it waits until the transport has the current message; see onPosted().
   void whenPosted(TestPhase phase, Seq seq) {
     if (seq == seq_ && phase == phase_) [[unlikely]] {
       due_ = true;

@@ -1,4 +1,4 @@
-// A sum that is tried the short way (fast_path.hpp), and what has come of it.
+// A sum that attempts the fast path (fast_path.hpp), and the outcome of that attempt.
 #pragma once
 
 #include <chrono>
@@ -25,7 +25,7 @@ struct WholeSum {
     const double all = (shape.strict ? 1.0 : static_cast<double>(weight)) * ranks;
     return {0, numel, fault::Source::reduced, ContributorSet::firstN(ranks), all};
   }
-  // `room`: of an earlier one, to spare an allocation.
+  // `storage` comes from an earlier report, and saves an allocation.
   fault::Report report(std::vector<fault::ReportChunk> storage = {}) const {
     fault::Report out;
     out.shape = shape;

@@ -21,13 +21,13 @@ namespace {
 
 using Clock = std::chrono::steady_clock;
 using fault::Tally;
-using Checksums = std::array<std::atomic<std::uint32_t>, Tally::kMostChunks>;  // by part
+using Checksums = std::array<std::atomic<std::uint32_t>, Tally::kMostChunks>;  // by chunk
 constexpr auto kRelaxed = std::memory_order_relaxed;
 
-// Beside a longer wait the long way costs little, and there a rank sleeps.
+// After a longer wait, an ordinary round adds little, and it lets the rank sleep.
 constexpr Duration kPatience = 1ms;
-// For each slice of a duet, 1 GB/s. Two that never have a processor at the same time would make a
-// few slices in each turn that the kernel gives them; on the long way they make much more.
+// For each slice of a pairwise exchange, this is 1 GB/s. Two ranks that never run at the same time
+// would sum only a few slices in each time slice, and an ordinary round is much faster for them.
 constexpr Duration kSlicePatience = 16us;
 constexpr std::uint64_t kLeastChunk = 32 * 1024;
 constexpr std::uint64_t kHeadBytes = 2048;
@@ -52,9 +52,10 @@ std::uint64_t placeOfPairwise(std::uint32_t ranks) {
 
 }  // namespace
 
-// The memory: the head; two banks of a sign and data for each rank; the result; a duet's. Nothing
-// in it says where anything is, or how long. The result needs one place only: it is written when
-// all have posted, so all are through with the one before.
+// The memory holds the head, two banks with a sign and data for each rank, the result, and the
+// slots of the pairwise exchange. It contains no offsets or lengths. One place suffices for the
+// result, because it is written after all ranks have posted, and so have finished with the previous
+// one.
 struct alignas(128) FastPath::Bank {
   std::atomic<std::uint64_t> tally;
   Checksums made;
@@ -257,9 +258,10 @@ bool FastPath::lookForOthers() {
   return seen_ != before;
 }
 
-// The bits of the long way, which of the two a call takes being a matter of timing. Returns their
-// checksum; nothing: data is damaged, or the long way may leave some out. `own`: what this rank has
-// posted, where it needs no check and is still in the caches; or null.
+// Computes the same bits as an ordinary round, because timing decides which path a call takes.
+// Returns their checksum, or nothing if data is corrupted or an ordinary round might omit some.
+// `own` is null, or this rank's posted data at a place that needs no check and is still in the
+// caches.
 std::optional<std::uint32_t> FastPath::make(std::uint32_t chunk, std::byte* out,
                                             const std::byte* own) {
   const ElementRange at = bytesOf(chunk);

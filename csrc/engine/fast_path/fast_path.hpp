@@ -1,9 +1,10 @@
-// The short way of a small sum within a host (docs/adr/0034). Every rank lays its data into memory
-// that all can write to. Who finds everybody's there claims a part, and makes its result. When all
-// parts are made the huddle is done, and all copy the one result. Until then any rank can call it
-// off, for whatever reason: no tensor has changed, and the call begins as if nothing had happened.
-// So it knows no faults, and waits for nobody longer than a moment. Two ranks have another way for
-// large tensors, of which a beginning may stay (pairwise.hpp). One thread at a time.
+// The fast path for a small sum within a host (docs/adr/0034). Every rank posts its data to shared
+// memory. A rank that finds the data of all ranks claims a chunk and reduces it. When all chunks
+// are reduced, the attempt is done, and all ranks copy the same result. Until then, any rank can
+// cancel the attempt for any reason. No tensor has changed, so the call begins again as an ordinary
+// round. The fast path therefore handles no faults, and waits only briefly. Two ranks exchange
+// large tensors pairwise instead, and may keep a finished prefix (pairwise.hpp). Only one thread at
+// a time may use it.
 #pragma once
 
 #include <atomic>
@@ -39,7 +40,7 @@ class FastPath {
 
   bool allHaveIt();  // the memory
   void leave();      // then they have not; any thread, once
-  // This rank takes no part in that round; every round is either called off or posted, in order.
+  // Cancels the attempt for that round. Every round must be either cancelled or posted, in order.
   void callOff(Seq seq);
   // selectFastPath() must accept the shape. Nothing is posted to a round that is off already.
   // `queued` is how long the call has waited for earlier ones, which does not count as lag.
@@ -54,20 +55,22 @@ class FastPath {
   bool step();
   void giveUp() { callOff(seq_); }
   End end() const { return tally().endOf(seq_); }
-  // When it is done: the result goes into the tensor. False: it is damaged and so is what it was
-  // made of, and the tensor has what this rank has posted. A duet has summed in place; false: the
-  // tally is damaged, as it says done before this rank is.
+  // Copies the result of a finished attempt into the tensor. Returns false if both the result and
+  // its inputs are corrupted; the tensor then has what this rank posted. A pairwise exchange has
+  // summed in place, and false means that the corrupted tally says `done` before this rank has
+  // finished.
   bool take();
-  // When it is off, once: as Duet::breakOff().
+  // Call it once after a cancellation; see PairwiseExchange::breakOff().
   std::optional<std::uint64_t> breakOff() { return is_pairwise_ ? pairwise_->breakOff() : 0; }
 
   // Calls take() or breakOff() after the end, and sets `kept` and `failure`. Returns true if the
   // tensor holds the whole result.
   bool conclude(Attempt& sum);
 
-  // What a rank has posted to the last huddle that was taken here; any thread, until the next post.
+  // What a rank posted to the last attempt that take() has finished. Any thread may read it until
+  // the next post().
   struct Given {
-    const std::byte* data;  // not of a duet
+    const std::byte* data;  // not for a pairwise exchange
     fault::Posted posted;
   };
   Given given(Rank rank) const;
@@ -100,8 +103,8 @@ class FastPath {
   const float weight_;
   const bool drops_nonfinite_;
   TestHook hook_;
-  // Two take turns, one for each huddle that is done: when a rank overwrites its data, all have
-  // posted since, so all have taken what was made of it.
+  // Two banks alternate with each finished attempt. When a rank overwrites its data, all ranks have
+  // posted again, so all have copied the result that used that data.
   std::uint32_t bank_ = 0;
   StagedCopy copy_;
   std::vector<CodedInput> inputs_;
@@ -119,7 +122,7 @@ class FastPath {
   std::uint64_t chunk_bytes_ = 0;
   std::uint32_t chunks_ = 0;
   std::uint32_t seen_ = 0;                // ranks before this one have posted
-  std::uint32_t tried_ = 0;               // parts that this rank has tried to claim
+  std::uint32_t tried_ = 0;               // the chunks that this rank has tried to claim
   std::optional<std::uint32_t> claimed_;  // by this rank, and not made yet
   std::uint64_t last_tally_ = 0;
 };

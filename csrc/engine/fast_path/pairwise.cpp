@@ -25,8 +25,8 @@ struct alignas(128) PairwiseExchange::Notes {
   std::array<std::atomic<std::uint32_t>, kOpen> results;
   std::array<std::atomic<std::uint32_t>, kOpen> posts;
 };
-// One for all rounds: after a huddle that is done nobody has a slice left to read, and what a rank
-// of one that is off still reads or writes is damage like any other.
+// All rounds share this. After a finished attempt, no rank has a slice left to read. Late reads and
+// writes of a cancelled attempt are detected like any other corruption.
 struct PairwiseExchange::Common {
   std::array<Notes, 2> notes;
   std::atomic<std::uint64_t> kept;  // of the last that was broken off: seq * kMostSlices + slices
@@ -114,8 +114,9 @@ bool PairwiseExchange::sum() {
   return true;
 }
 
-// The first of the two says what stays. Who has summed nothing knows it, and leaves the word alone:
-// the other may have yet to read there how an earlier round has ended.
+// The first rank to get here decides how many slices are kept. A rank that has summed nothing knows
+// that number and does not write it, because the other may still have to read how an earlier round
+// ended.
 std::optional<std::uint64_t> PairwiseExchange::breakOff() {
   std::uint64_t kept = 0;
   if (summed_ != 0 && !strict_) {

@@ -1,7 +1,7 @@
-// How the data moves in a large huddle of two (fast_path.hpp, docs/adr/0035). The ranks trade their
-// tensors slice by slice through a few slots, and each sums all of it, in place. No result travels:
-// they compare checksums of theirs. If the huddle is called off, both keep the same slices of the
-// result, and have their own data behind those.
+// The fast path of two ranks with a large tensor (fast_path.hpp, docs/adr/0035). The ranks exchange
+// their tensors slice by slice through a few slots, and each sums the whole tensor in place. They
+// send no results, and only compare their checksums. After a cancellation, both keep the same
+// slices of the result, and have their own data in the rest.
 #pragma once
 
 #include <array>
@@ -34,9 +34,9 @@ class PairwiseExchange {
   Step step();
   std::uint32_t summed() const { return summed_; }  // slices
   std::uint32_t slices() const { return slices_; }
-  // When the huddle is off. Returns how many elements have their result: as many at the other rank,
-  // never all, and none of a strict call. The rest is as it was. Nothing: the memory is damaged
-  // where it says so.
+  // Call it after a cancellation. Returns how many elements have their result. That number is equal
+  // on both ranks, never covers the whole tensor, and is 0 for a strict call. The other elements
+  // are unchanged. Returns nothing if the progress counter in shared memory is corrupted.
   std::optional<std::uint64_t> breakOff();
 
  private:

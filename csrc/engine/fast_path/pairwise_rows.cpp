@@ -26,8 +26,8 @@ Traded tradeInPasses(const Trade& job) {
 
 #if defined(__x86_64__)
 
-// Not the loop of checked_rows.cpp: with its questions in each row, and lanes for any input, the
-// instructions would take longer than the caches.
+// The loop of checked_rows.cpp has branches in each row, and lanes for any number of inputs. Here,
+// its instructions would take longer than the cache accesses.
 template <class Width, bool posts>
 Traded tradeRows(const Trade job) {
   using Floats = typename Width::Floats;

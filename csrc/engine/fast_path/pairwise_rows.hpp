@@ -1,5 +1,6 @@
-// The one loop of a duet (pairwise.hpp): it adds what the other rank has posted, and posts a later
-// slice into the lines that it has just fetched. So a line carries data each time it changes hands.
+// The loop of the pairwise exchange (pairwise.hpp). It adds what the other rank has posted, and
+// posts a later slice into the cache lines that it has just fetched. A line thus carries data each
+// time it moves between the processors.
 #pragma once
 
 #include <cstddef>
@@ -12,8 +13,8 @@ namespace papilio::engine {
 struct Trade {
   std::byte* own;                   // float32; becomes (own + slot) * factor
   std::byte* saved;                 // gets what `own` had
-  std::byte* slot;                  // has the other's part, and gets `next`
-  std::size_t bytes;                // of these; not zero, one band of a checksum at most
+  std::byte* slot;                  // has the other rank's slice, and gets `next`
+  std::size_t bytes;                // of each; not zero, and at most one checksum block
   std::span<const std::byte> next;  // no more than that
   float factor;                     // 1 or 0.5
 };

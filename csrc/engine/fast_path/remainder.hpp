@@ -1,5 +1,6 @@
-// What is left of an average whose first elements have their result from a duet that was broken off
-// (pairwise.hpp). It takes the long way as a shorter tensor; its caller hears of the whole one.
+// The rest of an average whose first elements got their result from a cancelled pairwise exchange
+// (pairwise.hpp). It runs as an ordinary round of a shorter tensor, and the caller gets a report on
+// the whole tensor.
 #pragma once
 
 #include "engine/engine.hpp"

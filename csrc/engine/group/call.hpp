@@ -63,12 +63,12 @@ struct Call {
 
   std::byte* output(ChunkIndex chunk) const;       // where its result goes
   const std::byte* input(ChunkIndex chunk) const;  // what this rank gives
-  // Before anything goes to `place`: the caller is to put what is there into `room`, for undo().
-  // False: that was done before.
+  // Call it before writing to `place`. The caller must then save the old content in `storage`, for
+  // undo(). Returns false if that was done before.
   bool claim(std::byte* place, std::span<const std::byte> storage) {
     return saved_.try_emplace(place, storage).second;
   }
-  // The same for output(); returns the room. nullptr: nothing is to be saved.
+  // The same for output(). Returns the storage, or nullptr if nothing must be saved.
   std::byte* claimBefore(ChunkIndex chunk);
   // It has ended well: every piece of a gather becomes all one rank's. A miner's replaces no other.
   void deliver(const fault::Report& report, const ContributorSet& miners) const;

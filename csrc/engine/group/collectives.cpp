@@ -174,7 +174,7 @@ void Collectives::perform(const fault::effect::DropResult& e) {
 void Collectives::perform(const fault::effect::Notify& e) {
   if (e.event.kind == fault::EventKind::peer_lost) {
     group_.shared->endFastPath();
-    sender_.dropRank(e.event.rank);  // it may have ended before it was known to be out
+    sender_.dropRank(e.event.rank);  // it may have ended before its eviction was known
     payloads_.fetchResultsOf(e.event.rank);
     messages_.onGone(e.event.rank, e.event.reason);
   }

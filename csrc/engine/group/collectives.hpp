@@ -62,7 +62,7 @@ class Collectives {
   void perform(const fault::effect::Warn& e) { group_.log(LogLevel::warn, e.seq, e.text); }
 
   GroupContext& group_;
-  Views& views_;  // both hear who is out
+  Views& views_;  // both are told of evictions
   Messages& messages_;
   Calls calls_{&group_.memory};
   Payloads payloads_;

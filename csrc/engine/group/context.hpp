@@ -66,14 +66,14 @@ struct GroupShared {
       begun.store(seq.value, std::memory_order_relaxed);
   }
 
-  // When a member is gone there are no more huddles, and their memory goes back.
+  // After the loss of a member, the group no longer attempts the fast path, and frees its memory.
   void endFastPath() {
     std::lock_guard lock(mutex);
     if (const auto last = std::exchange(fast_path, nullptr)) last->leave();
   }
 };
 
-// A message ready for the lane.
+// A message that is ready for the transport.
 struct Outgoing {
   EncodedHeader header;
   BlockRef payload;

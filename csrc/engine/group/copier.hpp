@@ -17,7 +17,8 @@ class Copier {
 
   // Into a new block for others; an empty one without staging memory.
   KeptChunk stage(std::span<const std::byte> bytes, IntermediateChecksums* intermediates = nullptr);
-  StagedBlock stageBlock(std::span<const std::byte> bytes);  // a large one with marks
+  // A large one gets intermediate checksums.
+  StagedBlock stageBlock(std::span<const std::byte> bytes);
   // Into one that is there; returns the checksum.
   std::uint32_t copyForOthers(std::byte* to, std::span<const std::byte> from) {
     return staged_.copy(to, from);

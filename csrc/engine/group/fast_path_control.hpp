@@ -19,7 +19,7 @@ class FastPathControl {
   void callOff(Seq seq);
   void onMemory(Rank from, const msg::FastPathMemory& memory);
   void onDone(const FastPath& fast_path, Seq seq, const RoundShape& shape, bool expendable);
-  void onBrokenOff(std::uint64_t bytes);  // a duet, when so many had their result
+  void onBrokenOff(std::uint64_t bytes);  // a pairwise exchange ended with so many finished
   void addStats(StatsMap& stats) const;
 
  private:

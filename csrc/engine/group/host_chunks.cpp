@@ -215,8 +215,8 @@ void HostChunks::averageWithFeedback(Reduction& job, bool* nonfinite) {
   if (!bad) feedback_.onCounted(source);
 }
 
-// The loop that reads this rank's part puts the sum in its place, and keeps the part: it is wanted
-// again if an input proves damaged or not finite, and for the norms.
+// The loop replaces this rank's contribution with the sum, and saves the contribution. It is needed
+// again if an input proves corrupted or not finite, and for the norms.
 void HostChunks::averageInTensor(Reduction& job, bool* nonfinite) {
   std::byte* const saved = roomToSave();
   SumPlaces to{job.output, {job.result.block.data(), copier_.wayOfSums()}};

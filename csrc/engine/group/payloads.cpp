@@ -18,9 +18,9 @@ Payloads::Payloads(GroupContext& group, Calls& calls, Copier& copier)
 
 // What comes.
 
-// A peer's credits bound what it may have unanswered here, but for what needs none: while this rank
-// begins to stand in for others, lower chunks come after higher ones. Twice that, because it may
-// give a chunk up before it is reduced.
+// A peer's credits limit its unreduced chunks here, apart from those that need no credit: when this
+// rank becomes a successor, lower chunks arrive after higher ones. The limit is doubled, because
+// the peer may give a chunk up before it is reduced.
 bool Payloads::makeRoom(Rank from, Seq seq) {
   if (buffers_.keptOf(from) < 2 * creditsFor(group_.config.options.internet) * group_.config.size)
     return true;
@@ -77,16 +77,17 @@ bool isReleasedEarly(const Layout& layout, ChunkIndex chunk, bool internet) {
 
 }  // namespace
 
-// Whoever lacks it may ask this rank, when its maker is gone. That takes no copy within a host,
-// where the maker's memory has it until all are through with it, nor while the tensor has it, nor
-// where it stays in a lane's buffer. That comes last: the next message would find it in the cache.
+// A rank that lacks this result may ask for it if its reducer fails. No copy is needed within a
+// host, where the reducer's memory holds it until all ranks have finished with it, or while the
+// tensor or a transport's buffer holds it. The buffer is the last choice, because the next message
+// would find it in the cache.
 void Payloads::keepResult(const DataHeader& header, std::span<const std::byte> bytes,
                           Call* applied_to) {
   BlockPool& pool = group_.host.pool();
   KeptChunk kept{BlockRef(), header.payload_checksum};
   if (bytes.size() >= kWorthHolding) {
-    // Only the checksum tells whether it is still there: in a tensor that a later pass of a
-    // broadcast writes to, or in its maker's memory.
+    // Only the checksum shows whether the result is still there, in a tensor that a later pass of a
+    // broadcast overwrites, or in its reducer's memory.
     const bool with_reducer =
         group_.checksums() && group_.host.transport().readsInPlace(group_.peers[header.src.value]);
     if (!with_reducer && applied_to != nullptr && applied_to->shape.codec == Codec::raw &&
@@ -115,7 +116,7 @@ void Payloads::letGoOf(const Call& call) {
   }
 }
 
-// What its maker has dropped since, all have: then a block without bytes says so.
+// If the reducer has dropped the result since, all ranks have it. A block without bytes says so.
 KeptChunk Payloads::fetchResult(const ChunkKey& key) {
   const KeptChunk* kept = buffers_.result(key);
   if (kept == nullptr) return {};

@@ -30,7 +30,7 @@ class GroupRuntime {
   // For what abort() could not end because a machine failed: every DoneFn still runs.
   void abandon(const std::string& why);
 
-  // Peers and lanes.
+  // Peers and transports.
   void setPeer(Rank rank, PeerId peer) { group_.peers[rank.value] = peer; }
   void onJoin(Rank rank, Incarnation incarnation);
   void onGone(Rank rank, Reason reason, const std::string& evidence);
@@ -39,7 +39,7 @@ class GroupRuntime {
   Produced produce(Rank to, Outgoing& out, bool idle);  // `idle`: the engine has no other work
   void onPosted() {
     group_.hook.onPosted();
-  }  // what produce() filled in has been given to the lane
+  }  // what produce() filled in has been given to the transport
   void tick();
 
   Time nextDeadline() const {

@@ -1,5 +1,5 @@
-// What the collectives of a group still have to send to each rank. Names are queued; the user's
-// bytes are staged when the lane has room for them.
+// The messages that a group's collectives still have to send to each rank. The queues hold only
+// their names, and the user's bytes are staged when the transport can accept them.
 #pragma once
 
 #include <deque>
@@ -19,15 +19,15 @@ class Sender {
   void queue(const fault::effect::SendContribution& e);
   void queue(const fault::effect::SendResult& e);
   void queue(const fault::effect::SendBlocks& e);
-  // That message was given to the lane and has not come: once more, if it is still wanted. Blocks
-  // of strict collectives wait for the lane; nobody is judged by them.
+  // Queues a message again that the transport has not delivered, if it is still wanted. Blocks of
+  // strict collectives wait for the transport instead, because no eviction depends on them.
   void queueAgain(Rank to, const DataHeader& sent);
 
   Produced produceResult(Rank to, Outgoing& out);
   Produced produceBlock(Rank to, Outgoing& out);  // the machine hears of the last one of a piece
   Produced produceContribution(Rank to, Outgoing& out, bool idle);
 
-  // The chunk is settled: whoever was to reduce it has room for the next one.
+  // The chunk is settled, so its reducer can accept the next one.
   void returnCredit(Seq seq, ChunkIndex chunk);
   void dropCall(Seq seq);  // whatever would read its tensor
   void dropRank(Rank rank);

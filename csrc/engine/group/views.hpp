@@ -1,5 +1,5 @@
-// Who is in the next view of a group: the ballot (fault/membership/view_change.hpp), and the rank
-// that stands at a boundary.
+// Decides the members of a group's next view. It runs the view change
+// (fault/membership/view_change.hpp), and replies to the local rank at a step boundary.
 #pragma once
 
 #include <functional>

@@ -156,7 +156,8 @@ std::uint64_t leadOf(std::size_t inputs, std::size_t blocks) {
   return blocks == 1 ? 2048 : 768;
 }
 
-// So many bands side by side, from `start` to `stop`. `streams`: for each band one of each input.
+// Sums `blocks` checksum blocks side by side, from `start` to `stop`. `streams` has one stream for
+// each block and input.
 template <class Width, class Streams, std::size_t blocks>
 bool sumChecksumBlocks(const Rows job, auto by, std::array<Streams, blocks>& streams,
                        std::uint64_t start, std::uint64_t stop) {

@@ -28,7 +28,7 @@ struct Block {
   std::uint32_t references = 0;
   std::uint8_t size_class = 0;
   bool staged = false;    // counts against the staging budget
-  bool in_arena = false;  // of the lane; otherwise from the heap
+  bool in_arena = false;  // of the transport; otherwise from the heap
   bool retired = false;   // its pages are not used again
 };
 }  // namespace detail
@@ -53,7 +53,7 @@ class BlockRef {
   const std::byte* data() const { return block_->data; }
   std::uint32_t size() const { return block_->size; }
   std::span<const std::byte> view() const { return {block_->data, block_->size}; }
-  bool foreign() const;  // in the memory of a lane, or of another process
+  bool foreign() const;  // in the memory of a transport, or of another process
 
  private:
   friend class BlockPool;
@@ -79,16 +79,17 @@ class BlockPool {
   BlockPool(const BlockPool&) = delete;
   BlockPool& operator=(const BlockPool&) = delete;
 
-  // Takes new blocks from the lane's arena from now on; nullptr: from the heap. Before an arena
-  // goes away, all blocks must have come back and releaseIdle() been called.
+  // Takes new blocks from the transport's arena from now on; nullptr: from the heap. Before an
+  // arena goes away, all blocks must have come back and releaseIdle() been called.
   void useArena(Arena* arena) { arena_ = arena; }
   void releaseIdle();
 
-  // Bytes that lie in a lane's memory (Transport::hold), as a block. Whoever has it only reads.
+  // Wraps bytes in a transport's memory (Transport::hold) as a read-only block.
   BlockRef borrow(std::span<const std::byte> bytes, std::shared_ptr<const void> hold, Time now);
   // The same of bytes that stay there without any doing of this process (Transport::refer).
   BlockRef refer(std::span<const std::byte> bytes, std::shared_ptr<const void> memory);
-  // Copies what was borrowed until then, and gives it back to the lane; returns how many blocks.
+  // Copies what was borrowed until then, and gives it back to the transport; returns how many
+  // blocks.
   std::uint32_t bringHome(Time until);
   // A block of refer() whose bytes are about to go: they are copied if anybody else still has it.
   void bringHome(BlockRef referred);

@@ -1,6 +1,7 @@
-// Control messages of one peer process take two ways, the control connection and, within a host,
-// the data lane. Each way keeps its order; this restores the order across both: a frame begins with
-// the number of frames that its sender had put on the other way before, and waits for those.
+// Control messages of a peer take two routes: the control connection and, within a host, the
+// transport. Each route keeps its own order, and this class restores the order across both. A frame
+// begins with the number of frames that its sender had sent on the other route, and waits for
+// those.
 #pragma once
 
 #include <array>

@@ -1,9 +1,10 @@
-// How many bytes per second come from a peer while it sends one message after the other.
+// Measures the bytes per second from a peer while it sends one message after the other.
 //
-// Two times matter: when the lane was last empty here, since what waited in buffers says nothing of
-// the way it came; and when the sender had nothing to send, as between two collectives, or where
-// the pace changes. So a *stretch* goes from one message after which the lane was empty to the next
-// such one, and a *train* is a row of stretches of one collective and of about the same pace.
+// Two moments matter. One is when the transport was last empty here, because data that waited in
+// buffers says nothing about the network. The other is when the sender had nothing to send, as
+// between two collectives, or when the pace changes. A *stretch* therefore goes from one message
+// that emptied the transport to the next such message. A *train* is a series of stretches of one
+// collective at about the same pace.
 #pragma once
 
 #include <array>
@@ -17,7 +18,8 @@ namespace papilio::engine {
 
 class Goodput {
  public:
-  // A message of that collective is here. `emptied`: how often the lanes were found empty so far.
+  // A message of that collective is here. `emptied`: how often the transports were found empty so
+  // far.
   void onReceived(Time now, Seq seq, std::uint64_t bytes, std::uint64_t emptied);
   // The median of the last trains; 0: there was none that would tell.
   double bytesPerSecond() const;
@@ -45,7 +47,7 @@ class Goodput {
   void endTrain();
 
   Time last_{};                // when the newest message came …
-  std::uint64_t emptied_ = 0;  // … and the lanes had been empty that often
+  std::uint64_t emptied_ = 0;  // … and the transports had been empty that often
   Time begun_{};               // of the stretch that it belongs to
   std::uint64_t bytes_ = 0;    // of that
   Seq newest_;

@@ -108,7 +108,7 @@ void GroupTable::onJoin(PeerLink& peer, GroupId id, const msg::Join& join) {
   found->onJoin(*rank, peer.hello.incarnation);
 }
 
-// A member that has left this view may ask too; the ballot admits it once its slot is free.
+// A member that has left this view may ask too. The view change admits it once its slot is free.
 void GroupTable::want(GroupId id, std::vector<Party> parties) {
   const auto found = groups_.find(id);
   if (found == groups_.end()) return;

@@ -109,9 +109,9 @@ void Receiver::onPeerError(PeerId id, const std::string& why) {
   onTransportBroke(id, why);
 }
 
-// The control lane usually knows the reason a moment later. On a busy machine the end of the
-// process may be there to be seen for longer than that before anybody looks. After a goodbye a
-// lane that has ended brings nothing more.
+// The control connection usually reports the reason a moment later. On a busy machine, the end of
+// the process may be visible for longer than that before any thread looks. After a goodbye, a
+// closed transport delivers nothing more.
 void Receiver::onTransportBroke(PeerId id, const std::string& why) {
   context_.after(GroupTable::kLinger, [this, id, why] {
     PeerLink& peer = peers_[id];
@@ -123,7 +123,7 @@ void Receiver::onTransportBroke(PeerId id, const std::string& why) {
 }
 
 void Receiver::onFrame(PeerId from, std::span<const std::byte> frame) {
-  // The lane holds what those that wait already are waiting for.
+  // The transport has the frames for which the queued ones are waiting.
   const auto& frames = peers_[from].frames;
   for (int i = 0; i < 8 && frames.full(Way::connection) && context_.transport->progress() > 0;
        ++i) {
@@ -185,8 +185,8 @@ void Receiver::onPong(PeerId id, Duration rtt) {
     group->collectives().tell<&fault::Machine::onHeard>(rank);
 }
 
-// What a lane can not hold is there until onMessage() returns: enough for the last contribution to
-// a chunk, which is summed at once.
+// A payload that the transport cannot hold is valid until onMessage() returns. That suffices for
+// the last contribution to a chunk, which is summed at once.
 BlockRef Receiver::borrow(std::span<const std::byte> payload) {
   auto hold = context_.transport->hold(payload);
   if (!hold) return passing_ = context_.pool.refer(payload, nullptr);

@@ -61,7 +61,7 @@ class Receiver final : public TransportObserver, public ControlObserver {
   GroupTable& groups_;
   SendScheduler& sends_;
   const LogFn log_;
-  BlockRef passing_;  // the payload that is being handled, in the lane's own buffer
+  BlockRef passing_;  // the payload that is being handled, in the transport's own buffer
   Time next_ping_{};
 };
 

@@ -92,7 +92,7 @@ void SendScheduler::dispatch(PeerLink& peer, Outgoing message) {
     return onSendDone(token, true);
   }
   if (context_.transport->send(peer.id, header, payload, token)) return;
-  // Refused: the lane is broken and says so by onPeerError.
+  // The transport is broken, and reports that with onPeerError.
   --peer.in_flight;
   peer.in_flight_bytes -= bytes;
   peer.transport_open = false;

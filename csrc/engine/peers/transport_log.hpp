@@ -1,9 +1,9 @@
-// What was given to the data lane of one peer, and what came from it: finds messages that stay away
-// although the peer is there.
+// Records the messages sent to one peer and received from it, to find those that do not arrive
+// although the peer lives.
 //
-// Between hosts a lane is a connection. One that loses the same packet again and again waits twice
-// as long each time (RFC 6298, 5.5), so with 2 % of all packets lost it stands still for more than
-// a second now and then, while another connection between the same hosts goes on.
+// Between hosts, the transport uses one connection. If that loses the same packet repeatedly, it
+// waits twice as long each time (RFC 6298, 5.5). With 2 % packet loss, it therefore stalls for more
+// than a second now and then, while another connection between the same hosts continues.
 #pragma once
 
 #include <algorithm>

@@ -34,9 +34,9 @@ class Departure {
       : begun_(now), waits_(others), others_(size, Other{false, 0, now}) {}
 
   struct Sight {
-    bool flushed = false;   // all that it is owed has been given to the lane
+    bool flushed = false;   // the transport has everything that is due to this peer
     Time heard{};           // its last sign of life
-    std::uint64_t got = 0;  // messages that have come there, by its own word
+    std::uint64_t got = 0;  // the messages that the peer says it has received
   };
   enum class Step : std::uint8_t { wait, say_leave };
   Step look(Time now, Rank rank, const Sight& sight);

@@ -25,8 +25,8 @@ bool ViewChange::behind() const {
   return !in_.contains(me_) || ahead_.count() >= (validators() - ahead_).count();
 }
 
-// Without boundaries no view can begin, and a rank that has reached none may never do. Of joiners
-// the maker has to know: it would make a view without them.
+// No view can begin without boundaries, and a rank that has reached none may never reach one. The
+// coordinator must know of joiners, or it would propose a view without them.
 bool ViewChange::needed(std::uint64_t reached) const {
   return !announcements_.empty() || ((misses_ || !ahead_.empty()) && reached != 0) ||
          (lowest(validators(), me_) == me_ && !joiners().empty());
@@ -107,8 +107,8 @@ ContributorSet ViewChange::lacks() const {
   return out;
 }
 
-// A rank may be out and not know it yet, with a view that nobody else has: it enters one only when
-// all have said that they have it.
+// A rank may be evicted without knowing it, and have a view that no other rank has. It therefore
+// enters a view only after all ranks have announced it.
 std::optional<Boundary> ViewChange::at(std::uint64_t step) const {
   using Kind = Boundary::Kind;
   const NextView* view = announcement_ && announcement_->view ? &*announcement_->view : nullptr;

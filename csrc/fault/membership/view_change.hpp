@@ -1,11 +1,12 @@
-// Which view follows this one (fault/README.md): a round of the roster with one part, which the
-// lowest rank makes. It has no clock, and no opinion on who is there. A value; call look() after
-// each event.
+// Decides which view follows this one (fault/README.md). It works like a round with one chunk,
+// whose reducer is the lowest rank. It has no clock, and does not decide who is alive. Call look()
+// after each event.
 //
-// A *boundary* is what the local rank calls between two training steps, counted from 1. Who has
-// said its word passes none until it has the view, and that begins after all that were reached.
+// The local rank reaches a *boundary* between two training steps, counted from 1. A rank that has
+// made its announcement passes no boundary until it has the view. The view begins after all
+// boundaries that any rank has reached.
 //
-// A miner only says how far it is, and takes the view that all validators have.
+// A miner only announces its boundary, and takes the view that all validators have.
 #pragma once
 
 #include <map>
@@ -23,7 +24,7 @@ class ViewChange {
              const ContributorSet& miners = {})
       : me_(me), members_(members), in_(members), miners_(miners), quorum_(quorum) {}
 
-  // Who is on the roster, and whether a member is missing that has not said goodbye.
+  // Takes the live members, and whether a member is missing that has not left in order.
   void onLiveMembers(const ContributorSet& in, bool misses) {
     in_ = in;
     misses_ = misses && !miners_.contains(me_);
@@ -32,7 +33,8 @@ class ViewChange {
   void want(std::vector<Party> parties) { wants_ = std::move(parties); }
   void hear(Rank from, const msg::Next& announcement);
   void onAhead(Rank rank);  // it has left for another view
-  // The local rank has reached so many boundaries. True: word() is another one; tell all.
+  // The local rank has reached so many boundaries. Returns true if announcement() has changed, and
+  // must be sent to all.
   bool look(std::uint64_t reached);
 
   const std::optional<msg::Next>& announcement() const { return announcement_; }
@@ -40,7 +42,7 @@ class ViewChange {
   bool asks() const { return announcement_ || misses_ || !ahead_.empty() || !in_.contains(me_); }
   // For the rank that stands at that boundary; nothing: it has to wait.
   std::optional<Boundary> at(std::uint64_t step) const;
-  // For whom this rank waits. The chair finds out whether they are there.
+  // Returns the ranks for which this one waits. The coordinator finds out whether they live.
   ContributorSet lacks() const;
 
  private:

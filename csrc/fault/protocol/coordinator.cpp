@@ -1,4 +1,4 @@
-// The chair, and those who need it.
+// The coordinator's polls, and the other ranks' appeals and replies to it.
 #include <algorithm>
 
 #include "fault/mutant.hpp"
@@ -40,7 +40,7 @@ Status Machine::status(Time now, Seq about) const {
   return out;
 }
 
-// Who is silent, or has not said its word, rather than those that wait themselves.
+// Prefers the ranks that are silent or have not contributed to those that are waiting themselves.
 effect::Waits Machine::waitsFor(Seq seq) const {
   const ContributorSet owing = (asked_.owing & members_.in()) - only(settings_.me);
   if (asked_.about == seq && !owing.empty())
@@ -234,8 +234,8 @@ void Machine::on(Time now, Rank from, const Status& status) {
   decide(now);
 }
 
-// Behind a link that is full the answers to one question never come together, while the questions
-// keep all others from being the chair. Older answers count only where the chair goes itself.
+// Behind a congested link, the replies to one poll never arrive together, while the polls keep all
+// other ranks from coordinating. Older replies count only if they evict the coordinator itself.
 void Machine::judgeItself(Time now) {
   const Poll newest = pollAt(now, members_.in());
   if (who(newest) != members_.in() || PAPILIO_MUTANT(the_coordinator_judges_itself)) return;
@@ -271,7 +271,8 @@ void Machine::decide(Time now) {
   });
   if (!all) return judgeItself(now);
   Out decision = unheard(poll);
-  // While some follow another chair, this one can only put out the silent, with most behind it.
+  // While some ranks follow another coordinator, this one may only evict silent ranks, and needs a
+  // majority.
   if (!elsewhere.empty() && (decision.why != Reason::unreachable || !poll.ended.empty() ||
                              !mayGoOnWithout(poll, decision.ranks | elsewhere))) {
     return;
@@ -289,7 +290,7 @@ void Machine::decide(Time now) {
     alone_since_ = kNever;
     return;
   }
-  // Whoever has ended, or answers, can not go on elsewhere.
+  // A rank that has ended, or that replies, cannot continue in another partition.
   if (decision.why != Reason::unreachable || mayGoOnWithout(poll, decision.ranks)) {
     return evict(now, decision, poll);
   }
@@ -302,7 +303,8 @@ void Machine::evict(Time now, const Out& decision, const Poll& poll) {
   toOthers(decision);
   remove(now, decision);
   if (PAPILIO_MUTANT(the_dead_count_until_all_know)) return;
-  // An answer that knows of no death may be older than what its sender decided with the dead.
+  // A reply that knows of no death may be older than a decision that its sender made with the dead
+  // rank.
   for (const auto& [rank, status] : poll.of) {
     Peer& peer = peers_[rank.value];
     peer.unknown = peer.unknown | (poll.ended & decision.ranks & (status.in - status.lost));

@@ -10,22 +10,24 @@ namespace papilio::fault::protocol {
 
 namespace effect {
 
-// This rank's word on a part (Machine::word). With data it waits for a credit; the result that this
-// rank has already goes at once. `to` is the reducer; Round::nextHop() names the receiver.
+// Sends this rank's message for a chunk (Machine::contribution). Data waits for a credit, but a
+// result that this rank already has is sent at once. `to` is the reducer, and Round::nextHop()
+// names the receiver.
 struct SendContribution {
   Rank to;
   Seq seq;
   ChunkIndex chunk;
   bool result = false;
 };
-// A result that is kept here; of this rank's own part in a copy, its data.
+// Sends a result that this rank keeps. For its own chunk of a broadcast or gather, that is its
+// data.
 struct SendResult {
   Rank to;
   Seq seq;
   ChunkIndex chunk;
 };
-// Reduce the data that these have sent, keep the result, then call Machine::onReduced().
-// Here and in Release, `part` may be a relaySlot().
+// Reduce the data that these ranks have sent, keep the result, and call Machine::onReduced(). Here
+// and in Release, `chunk` may be a relaySlot().
 struct Reduce {
   Seq seq;
   ChunkIndex chunk;

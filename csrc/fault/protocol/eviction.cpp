@@ -22,7 +22,7 @@ bool hasMate(const Poll& poll, Rank rank, const ContributorSet& mates) {
 
 namespace {
 
-// Else makers may wait for the one that has not, and all others for them: no link is to blame.
+// Otherwise, reducers may wait for a late rank, and all others for them, so no link is to blame.
 bool allHaveCome(const Poll& poll, Seq seq) {
   return PAPILIO_MUTANT(links_are_judged_with_all_there) ||
          std::ranges::all_of(poll.of, [&](const auto& one) { return one.second.entered >= seq; });
@@ -77,8 +77,8 @@ ContributorSet cutOffFromRelay(const Poll& poll, Seq seq) {
   return out & poll.members.in();
 }
 
-// Nothing comes through between two that live: the fewest that touch all such pairs have to go.
-// Of two that touch as many, not the maker: it has got through with all others.
+// If nothing passes between two live ranks, evicts the fewest ranks that cover all such pairs. In a
+// tie, the reducer stays, because it has reached all other ranks.
 ContributorSet atBadLinks(const Poll& poll, Seq seq) {
   const ContributorSet there = who(poll);
   // While anybody moves, one that was stopped say, others may lack only what it is about to give.
@@ -181,8 +181,8 @@ Out judgeEquals(const Poll& poll) {
   const Seq seq = stuckAt(poll);
   const bool alike =
       std::ranges::all_of(poll.of, [&](const auto& entry) { return entry.second.in == in; });
-  if (!alike) return {};  // who has yet to hear who is out holds others up
-  if (seq == Seq{}) return {atBadLinks(poll, seq), Reason::unreachable};  // in a ballot
+  if (!alike) return {};  // a rank that has not heard of an eviction delays others
+  if (seq == Seq{}) return {atBadLinks(poll, seq), Reason::unreachable};  // in a view change
   if (const auto wrong = outvoted(callsAt(poll, seq), in, poll.returned)) return *wrong;
   if (const auto bad = damaging(poll); !bad.empty()) return {bad, Reason::corrupt};
   if (const auto cut = atBadLinks(poll, seq); !cut.empty()) return {cut, Reason::unreachable};
@@ -269,7 +269,7 @@ ContributorSet missing(const Poll& poll) {
     const bool elsewhere = status.stuck == Seq{} && 2 * status.waited >= poll.patience;
     if (elsewhere && status.entered < seq) out.insert(rank);
   }
-  // Else those that do not answer may follow another chair.
+  // Without a majority, the ranks that do not reply may follow another coordinator.
   const std::uint32_t all = poll.members.in().count();
   return 2 * who(poll).count() > all || all == 2 ? out : ContributorSet{};
 }

@@ -1,5 +1,5 @@
-// Who has to go, of those who may still live: decided by one rank, the chair, with everybody's
-// answers in hand. Pure functions; the machine asks and publishes.
+// Decides which of the ranks that may still live are evicted. The coordinator decides alone, from
+// the replies to its poll. These functions are pure; the machine polls and publishes.
 #pragma once
 
 #include <map>
@@ -11,18 +11,20 @@
 
 namespace papilio::fault::protocol {
 
-// As long as nothing comes from one that answers and says that it has sent all, in patiences.
+// The multiple of `patience` for which no data may come from a rank that replies and says that it
+// has sent everything.
 inline constexpr int kLinkPatience = 3;
 
 struct Poll {
   const LiveMembers& members;
-  std::map<Rank, Status> of;  // the newest word of each that answers, the chair too
-  ContributorSet silent;      // who has not answered for so long that it has to go …
-  ContributorSet ended;       // … or has ended, with last words that may be lost
+  std::map<Rank, Status> of;  // the newest reply of each rank, including the coordinator
+  ContributorSet silent;      // these have not replied for so long that they are evicted …
+  ContributorSet ended;       // … or have ended, and their last messages may be lost
   Duration patience{};
-  bool returns = false;                     // who answers, but does not come, is left behind
+  bool returns = false;                     // a rank that replies but stays late is evicted
   const std::vector<std::uint32_t>& hosts;  // by rank, equal numbers on one host; empty: unknown
-  // Who is out and may live, while that rank has not said that it knows: they may go on together.
+  // For each rank, the evicted ranks that may live and whose eviction it has not confirmed. It
+  // could continue with them.
   std::map<Rank, ContributorSet> unknown_to{};
   ContributorSet returned{};  // see outvoted()
 };
@@ -33,22 +35,24 @@ Seq stuckAt(const Poll& poll);
 
 // For whom the others wait: not those that can not go on themselves.
 ContributorSet owing(const Poll& poll);
-// Who can be blamed for it: silent, or busy with something else, while most answer.
+// Returns the ranks to blame for the wait: those that are silent or busy elsewhere, provided that
+// most ranks reply.
 ContributorSet missing(const Poll& poll);
 
-// Who has ended, or does not answer.
+// Returns the ranks that have ended or do not reply.
 Out unheard(const Poll& poll);
-// Of those who answer: the first reason that is found, and whom it concerns; nobody: all have to
-// wait on. Takes everybody's word about the round of stuckAt().
+// Returns the first reason for an eviction among the ranks that have replied, and the ranks that it
+// concerns. If there are none, all continue to wait. All replies must be about the round of
+// stuckAt().
 Out judge(const Poll& poll);
 
 // Does one of `mates` run on the host of that rank? Then it is not the network that keeps it away.
 bool hasMate(const Poll& poll, Rank rank, const ContributorSet& mates);
-ContributorSet who(const Poll& poll);  // has answered
+ContributorSet who(const Poll& poll);  // the ranks that have replied
 
-// May those who answer go on without these? A network that breaks leaves two parts, and only one
-// may go on: the larger one, or of two halves that with the lowest rank. Hosts do not break in two.
-// Only validators count.
+// Whether the ranks that have replied may continue without these. A broken network leaves two
+// partitions, and only the larger may continue, or in a tie the one with the lowest rank. A host is
+// never partitioned. Only validators count.
 bool mayGoOnWithout(const Poll& poll, const ContributorSet& ranks);
 
 }  // namespace papilio::fault::protocol

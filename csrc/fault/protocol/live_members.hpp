@@ -1,5 +1,5 @@
-// Who is in, and why the others are not. It only shrinks: who is out comes back as a new member,
-// with the state of an old one.
+// The live members of a view, and the reasons why the others were removed. The set only shrinks: an
+// evicted rank returns as a new member, with the state of an old one.
 #pragma once
 
 #include <cstdint>
@@ -20,12 +20,12 @@ class LiveMembers {
 
   Rank me() const { return me_; }
   const ContributorSet& in() const { return in_; }
-  const ContributorSet& miners() const { return miners_; }  // including those that are out
+  const ContributorSet& miners() const { return miners_; }  // including evicted ones
   bool isMiner(Rank rank) const { return miners_.contains(rank); }
   ContributorSet validators() const { return in_ - miners_; }
   std::uint32_t size() const { return static_cast<std::uint32_t>(why_.size()); }
   Reason why(Rank rank) const { return why_[rank.value]; }  // none: it is in
-  // False: it was out before.
+  // Returns false if the rank was removed before.
   bool remove(Rank rank, Reason why) {
     if (!in_.contains(rank)) return false;
     in_.erase(rank);

@@ -139,7 +139,7 @@ void Machine::forget() {
   std::erase_if(quitters_, before);
 }
 
-// Data lane.
+// Data messages.
 
 namespace {
 
@@ -261,7 +261,8 @@ void Machine::onGone(Time now, Rank rank, Reason why) {
   if (ask_at_ != kNever && !out()) ask(now);  // some may wait to hear it
 }
 
-// It may have decided with others that this rank is out. Those who live are asked first.
+// The ended rank may have evicted this one together with others, so the live ranks are polled
+// first.
 void Machine::onEnded(Time now, Rank rank) {
   if (out() || !members_.in().contains(rank)) return;
   if (PAPILIO_MUTANT(last_messages_are_asked_for)) return onGone(now, rank, Reason::dead);
@@ -290,7 +291,7 @@ void Machine::remove(Time now, const Out& news) {
   settle(now);
 }
 
-// This rank is out: whatever it waits for does not come.
+// This rank is evicted, so nothing that it waits for will arrive.
 void Machine::fail(const Out& news) {
   why_out_ = news;
   const auto open = open_;
@@ -366,7 +367,7 @@ void Machine::on(Time now, Rank from, const Quit& quit) {
 
 void Machine::on(Time now, Rank from, const Out& news) {
   if (members_.why(from) == Reason::left)
-    return;  // said after its goodbye, as the chair that it was
+    return;  // the former coordinator sent this after its goodbye
   if (!(news.ranks & members_.in()).empty()) {
     toOthers(news);
     remove(now, news);
@@ -374,7 +375,7 @@ void Machine::on(Time now, Rank from, const Out& news) {
   peers_[from.value].unknown = peers_[from.value].unknown - news.ranks;
 }
 
-// This process did not run: it may be out, and what would tell it is still to be read.
+// This process did not run. It may have been evicted, and not have read that message yet.
 void Machine::onPaused(Time now, Duration gap) {
   if (out() || gap < step() || PAPILIO_MUTANT(who_was_away_makes_nothing)) return;
   unsure_until_ = now + step();

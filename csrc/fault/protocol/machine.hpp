@@ -56,7 +56,7 @@ class Machine {
   void excuseUntil(Time end) { excused_until_ = end; }  // this rank is not late before then
   void setPatience(Duration patience) { settings_.patience = patience; }
   void setExpendable(bool yes) { settings_.expendable = yes; }
-  // Where else it waits for others: the chair has to know.
+  // The coordinator must know where else this rank waits for others.
   void enterStrict(Seq seq, const RoundShape& shape) {
     newest_ = std::max(newest_, seq);
     strict_.emplace(seq, shape);
@@ -66,8 +66,8 @@ class Machine {
   // Evicts without a poll. It does nothing on a miner.
   void expel(Time now, const ContributorSet& ranks, Reason why);
 
-  // Data lane. wants(): the payload is needed; the engine verifies it, keeps it (an answer goes
-  // into the tensor too), and calls hear() or take() in any case.
+  // Data messages. If wants() is true, the engine verifies the payload and keeps it, and also
+  // copies a result into the tensor. It calls hear() or take() in any case.
   bool wants(Rank from, const Contribution& contribution) const;
   void hear(Time now, Rank from, const Contribution& contribution);
   bool wants(Rank from, const Result& result) const;
@@ -80,11 +80,11 @@ class Machine {
   Contribution contribution(Seq seq, ChunkIndex chunk) const;
   Result result(Seq seq, ChunkIndex chunk) const;
 
-  // Control lane and processes.
+  // Control messages and processes.
   void control(Time now, Rank from, const ControlBody& body);
   // Its process has ended, or it has left; all that it had said to this rank has been heard.
   void onGone(Time now, Rank rank, Reason why);
-  // The same, but its last words may be lost.
+  // The same, but the rank's last messages may be lost.
   void onEnded(Time now, Rank rank);
   void onLost(Time now, Rank rank);       // no way leads there, and it may live
   void onPaused(Time now, Duration gap);  // this process did not run
@@ -124,16 +124,16 @@ class Machine {
     well,
     told,   // that this rank waits, and has not asked since
     lost,   // no connection
-    ended,  // on another host: it is in until the chair has asked all
+    ended,  // on another host; it is a member until the coordinator has polled all
   };
   struct Peer {
-    Seq open{1};   // the oldest round that it is not through with, by its words
+    Seq open{1};   // the oldest round that its messages report as unfinished
     Time came{};   // its newest data …
     Time heard{};  // … and its newest message of any kind
     Reach reach = Reach::well;
     std::uint32_t damaged = 0;  // messages from it, one after the other
     Duration awaited{};  // for so long the oldest open round has waited for it, and few others
-    ContributorSet unknown{};  // are out and may live, and it has not said that it knows
+    ContributorSet unknown{};  // evicted ranks that may live, until it confirms their eviction
     bool lost() const { return reach >= Reach::lost; }
   };
   using Key = std::pair<Seq, SchemaHash>;
@@ -178,8 +178,8 @@ class Machine {
   void decide(Time now);
   void evict(Time now, const Out& decision, const Poll& poll);
   Duration step() const { return settings_.patience / 5; }
-  // Without an answer. With the step before anybody asks, a twentieth of the patience is left to
-  // tell all and to finish the round.
+  // The time for which a rank may fail to reply. After the step before the first poll, this leaves
+  // a twentieth of `patience` to tell all ranks and to finish the round.
   Duration silence() const { return settings_.patience * 3 / 4; }
   void toOthers(const ControlBody& body);
   void tellOut(Rank to, Rank rank);
@@ -198,7 +198,7 @@ class Machine {
   std::pmr::map<Seq, RoundShape> strict_{memory_};  // that this rank is in
   bool in_view_change_ = false;
   Time excused_until_{};
-  ContributorSet late_voters_;  // the ballot waits only for these miners,
+  ContributorSet late_voters_;  // the view change waits only for these miners,
   Time votes_due_ = kNever;     // and evicts them at this time
   FirstSteps first_steps_;
   std::pmr::set<Seq> starting_{memory_};  // of those that are open
@@ -213,17 +213,17 @@ class Machine {
   std::map<Rank, Status> statuses_;  // … what, since all have answered one question …
   ContributorSet fresh_;             // … who has, this time …
   ContributorSet taken_;             // … and who has said that it follows a lower coordinator
-  Ask asked_;                        // by the chair, the last time
+  Ask asked_;                        // the coordinator's last poll
   Rank coordinator_;                 // who asked last …
   Time coordinator_until_{};         // … and for how long nobody else is listened to
-  Time unsure_until_{};              // it may be out, and not know it yet
+  Time unsure_until_{};              // this rank may be evicted without knowing it
   Time alone_since_ = kNever;
   std::optional<Out> why_out_;
   Seq looked_in_;       // for whom that round waits is looked at now and then …
   Time looked_at_{};    // … the last time here …
   Time looks_since_{};  // … and the first time there
   Effects effects_;
-  Effects spare_effects_;  // empty, with room
+  Effects spare_effects_;  // empty, but allocated
 };
 
 }  // namespace papilio::fault::protocol

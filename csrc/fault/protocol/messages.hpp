@@ -1,4 +1,4 @@
-// What the ranks of a group say to each other on the data lane.
+// The data messages that the ranks of a group exchange.
 #pragma once
 
 #include <optional>
@@ -27,7 +27,8 @@ struct Made {
 // Which part of the route to the reducer a contribution is on (relays.hpp).
 enum class Leg : std::uint8_t { direct, to_relay, from_relay };
 
-// To the maker of a part: my data, or the result if I have it already, or neither.
+// A rank's message to a chunk's reducer. It carries the rank's data, or the result if the rank
+// already has one, or neither.
 struct Contribution {
   Seq seq;
   ChunkIndex chunk;
@@ -39,7 +40,7 @@ struct Contribution {
   bool bans_reducer = false;
   Leg leg = Leg::direct;
 };
-// From its maker, or from the receiver's relay.
+// A chunk's result, from its reducer or from the receiver's relay.
 struct Result {
   Seq seq;
   ChunkIndex chunk;

@@ -51,8 +51,8 @@ const Made* Round::applied(ChunkIndex index) const {
   return chunk.here && !withheld ? &chunk.made : nullptr;
 }
 
-// No maker waits for its word from now on, so another result may come to replace one that it has
-// taken: it passes none on.
+// No reducer waits for this rank from now on, so another result may replace one that it has
+// accepted. It therefore passes none on.
 void Round::quitHere(Effects& out) {
   gave_up_ = true;
   quit_.insert(members_.me());
@@ -80,7 +80,7 @@ void Round::say(ChunkIndex index, Effects& out) {
   } else if (onlyGives(members_.me())) {  // no validator is left
     hopeless_ = hopeless_ || !kept;
   } else if (kept) {
-    chunk.served = chunk.has;  // what was sent for the maker before was not taken, perhaps
+    chunk.served = chunk.has;  // results sent for the previous reducer may have been refused
     keep(index, chunk.made, out);
   } else {
     hear(members_.me(), contribution(index), out);
@@ -162,9 +162,9 @@ void Round::onReduced(ChunkIndex index, const Made& made, Effects& out) {
   release(index, out);
 }
 
-// Who gives data to a part has the results of those that lie a window before it in the shard (core/
-// credit_queue.hpp). All have given theirs to this one, so nobody will ask for that result. Of one
-// that stands in for the owner that holds if the two parts have always had the same maker.
+// A rank that contributes data to a chunk has the results that lie one window earlier in the shard
+// (core/credit_queue.hpp). All ranks have contributed to this chunk, so none will ask for that
+// result. For a successor, this holds only if the two chunks have always had the same reducer.
 void Round::release(ChunkIndex index, Effects& out) {
   const ChunkIndex before{index.value - credits_};
   if (index.value < credits_) return;
@@ -237,7 +237,8 @@ void Round::hear(Rank from, const Contribution& contribution, Effects& out) {
   }
   if (chunk.state == State::kept) {
     chunk.served.erase(from);  // what may have been sent was not taken
-    if (reducerOf(contribution.chunk) != members_.me()) return;  // soon, by its word
+    // The sender expects this rank to take over.
+    if (reducerOf(contribution.chunk) != members_.me()) return;
     return serve(contribution.chunk, only(from), out);
   }
   if (chunk.state == State::open) chunk.inbox.add(from, contribution);

@@ -1,25 +1,28 @@
-// One collective, part by part: what this rank gives and gets, and what it makes for the others.
+// One collective, chunk by chunk: what this rank sends and receives, and what it reduces for
+// others.
 //
-//   1  A part has an order of ranks; the first one that is in makes it.
-//   2  Who gives to a part or takes it says one word to its maker, and takes the answer of nobody
-//      else. To a sum all give; of a gather or a broadcast the maker gives, and the others listen.
-//   3  It is made when all have said their word. Who has a result already says that instead of its
-//      data, and then that is the result.
-//   4  When a maker goes out, what was said to it is said to the next one.
+// 1. Each chunk has an order of ranks, and the first live one is its reducer.
+// 2. Each participating rank sends one message to the reducer, and accepts the result only from
+//    that reducer. All ranks send data to a sum. In a gather or a broadcast, only the reducer has
+//    data, and the others send empty requests.
+// 3. The reducer computes the result when it has all messages. A rank that already has a result
+//    sends that instead of its data, and the reducer adopts it.
+// 4. When a reducer is evicted, the ranks send their messages again, to its successor.
 //
-// So there is one result. Suppose that a maker has made one, and went out, and that its successor
-// makes another. All that are in have said their word to the successor; who had taken the first
-// result said so, and who had not takes it no more, since its word is elsewhere now.
+// A chunk therefore has one result. Suppose that a reducer has computed one and was evicted, and
+// that its successor computes another. All live ranks have sent their message to the successor. A
+// rank that had accepted the first result would have sent it, and the others no longer accept it,
+// because their reducer has changed.
 //
-// If the parts of a broadcast are of several ranks in the end, they are so for all, and all begin
-// another pass over the tensor, with new parts. So its results must not overwrite a rank's own data
-// before it is over.
+// If the chunks of a broadcast come from several ranks in the end, all ranks see that, and begin
+// another pass over the tensor with new chunks. The results of a broadcast must therefore not
+// overwrite a rank's own data before it is over.
 //
 // In a hierarchical round, messages between a rank and a chunk's first reducer pass through a relay
 // (round_relay.cpp). Successors are always reached directly, so the argument above is unaffected.
 //
-// A miner makes no part, and its copy of a result is not believed (round_miners.cpp). It is evicted
-// before another result replaces the one that it says it has.
+// A miner reduces no chunk, and its copy of a result is not believed (round_miners.cpp). It is
+// evicted before another result replaces the one that it says it has.
 //
 // A host backend may have summed the data of several ranks before (`share`). Such a rank sends no
 // data to another rank of its share, unless that rank asks for it.
@@ -51,7 +54,7 @@ struct Ground {
 
 class Round {
  public:
-  using Shares = std::vector<ContributorSet>;  // by part; none: all data is this rank's own
+  using Shares = std::vector<ContributorSet>;  // by chunk; if empty, all data is this rank's own
 
   Round(const LiveMembers& members, const Ground& ground, Seq seq, const RoundShape& shape,
         SchemaHash schema = {},
@@ -66,19 +69,19 @@ class Round {
   bool over() const { return entered_ && left_ == 0; }
   bool hopeless() const { return hopeless_ && !over(); }  // nobody has anything to give
 
-  // The miners that have a result which this rank cannot confirm. The round waits until they are
-  // out.
+  // The miners that have a result which this rank cannot confirm. The round waits for their
+  // eviction.
   ContributorSet diverged() const;
 
   void enter(Shares shares, Effects& out);
   bool conclude(Effects& out);  // once it is over(). False: it goes on after all
-  // Ranks have left the roster, or one has quit this round.
+  // Call it when live members were removed, or when a rank has quit this round.
   void shrink(Effects& out);
   void quit(Rank rank, Effects& out);
   // This rank ends it without the results that are missing.
   void quitHere(Effects& out);
 
-  // Is the payload needed? Then it is kept (an answer is applied, too) before the next call.
+  // If the payload is needed, the caller keeps it, and also applies a result, before the next call.
   bool wants(Rank from, const Contribution& contribution) const;
   void hear(Rank from, const Contribution& contribution, Effects& out);
   bool wants(Rank from, const Result& result) const;
@@ -93,12 +96,13 @@ class Round {
   // No results are made while it is set.
   void suspend(bool on, Effects& out);
 
-  // This rank's word is with `maker`, and is not answered.
+  // Whether this rank has sent its message to `reducer`, and still waits for the result.
   bool waitsAt(Rank reducer, ChunkIndex chunk) const {
     const Chunk& one = chunks_[chunk.value];
     return entered_ && !gave_up_ && !one.here && one.reducer == reducer;
   }
-  // Where this rank's contribution goes. There is no answer while its partial sum is incomplete.
+  // Returns the receiver of this rank's contribution, or nothing while its partial sum is
+  // incomplete.
   std::optional<Rank> nextHop(ChunkIndex index) const;
   // The partial sum that this rank sends instead of its own data, or nullptr.
   const Made* partialSum(ChunkIndex index) const;
@@ -108,7 +112,8 @@ class Round {
   const Made& made(ChunkIndex chunk) const { return chunks_[chunk.value].made; }
   const Made* applied(ChunkIndex chunk) const;  // what the tensor has there; nullptr: no result
   std::uint64_t keptBytes() const;
-  // Whose words are missing for the first part that can not be made here; whose results are.
+  // These return the ranks whose contributions are missing for the first chunk that cannot be
+  // reduced here, and the ranks whose results are missing.
   ContributorSet lacksContributions(bool directly = false) const;  // a relay stands for its host
   ContributorSet lacksResults(bool directly = false) const;        // but for what others hand on
 
@@ -116,13 +121,13 @@ class Round {
   enum class State : std::uint8_t { open, reducing, kept };
   struct Chunk {
     State state = State::open;
-    bool here = false;       // it was answered
+    bool here = false;       // the result has arrived
     bool released = false;   // … everywhere, and nobody keeps it
     bool asked = false;      // the receiver has asked for data that this rank withheld
     bool bypassed = false;   // this rank does not use its relay
     bool forwarded = false;  // local ranks may refer to this rank's copy of the result
-    Rank reducer;            // whom this rank has given its word
-    Rank via;                // the relay, which may be this rank; otherwise the maker
+    Rank reducer;            // the rank to which this one has addressed its message
+    Rank via;                // the relay, which may be this rank; otherwise the reducer
     Inbox inbox;
     ContributorSet served;   // who is sent the result …
     ContributorSet has;      // … and who said that it has it
@@ -196,8 +201,8 @@ class Round {
   std::uint32_t credits_;
   Shares shares_;
   ContributorSet quit_;
-  std::uint32_t left_ = 0;  // answers that this rank waits for
-  std::uint32_t pass_ = 0;  // the first part of its present pass; others may be in the next one
+  std::uint32_t left_ = 0;  // the results that this rank waits for
+  std::uint32_t pass_ = 0;  // the first chunk of this rank's pass; others may be in the next
   bool entered_ = false;
   bool gave_up_ = false;
   bool suspended_ = false;

@@ -50,7 +50,7 @@ bool FaultPolicy::tolerant(const RoundShape& shape) const {
          agrees(shape) || (!trains_alone_ && inBackwardPass());
 }
 
-// `numel` is 0 where the parts of a gather differ in size: nobody's can stand in for another one.
+// `numel` is 0 if the inputs of a gather differ in size, so that none can substitute for another.
 bool FaultPolicy::agrees(const RoundShape& shape) const {
   const bool counts =
       members_.standing() == Standing::member || (counts_alone_ && sums(shape.kind));

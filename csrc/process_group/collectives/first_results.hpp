@@ -55,7 +55,7 @@ class FirstResults : public std::enable_shared_from_this<FirstResults> {
  private:
   enum class State : std::uint8_t { writes, recalls, ended };
   using Memory = std::vector<std::span<std::byte>>;
-  bool append(const char* op, std::uint64_t bytes);  // true: there is room for so many
+  bool append(const char* op, std::uint64_t bytes);  // returns whether they fit
   void exchange(std::size_t entry, const Memory& memory);
 
   mutable std::mutex mutex_;

@@ -1,6 +1,7 @@
-// Do the members of a group hold replicas, or different parts of one thing? Then nobody can stand
-// in for a missing one: the value has to be exact, or there is none. All ranks issue the same calls
-// in the same order, so all decide alike, also those that have just come in. Any thread.
+// Finds out whether the members of a group hold replicas or sharded state. No rank can substitute
+// for another's shard, so such a result must be exact or fail. All ranks issue the same calls in
+// the same order, so all decide alike, including those that have just joined. Any thread may use
+// this.
 #pragma once
 
 #include <cstdint>
@@ -16,10 +17,11 @@ namespace papilio::pg {
 // Is this thread within one of torch's functional collectives? DTensor calls no others.
 bool inFunctionalCollective();
 
-// Does the description of a group ("mesh_tp", "TENSOR_MODEL_PARALLEL_GROUP") say that it has parts?
+// Whether a group's description ("mesh_tp", "TENSOR_MODEL_PARALLEL_GROUP") implies sharded state.
 bool describesSharding(std::string_view description);
 
-// This process has a part of its own, in any of its groups: without it the job is over.
+// Records that this process holds a shard in one of its groups, so the job cannot continue without
+// it.
 void noteOwnShard();
 bool hasOwnShard();
 
@@ -29,9 +31,9 @@ engine::DoneFn requiringAll(engine::DoneFn done);
 
 class ShardingSeen {
  public:
-  // Returns whether that call is of parts. Sharded models scatter what they reduce (FSDP), or every
-  // rank is the root for what it alone computes (ZeRO); from then on their gathers and broadcasts
-  // are of parts.
+  // Returns whether the call moves sharded state. Sharded models scatter what they reduce (FSDP),
+  // or make every rank the root for what it alone computes (ZeRO). From then on, their gathers and
+  // broadcasts count as sharded.
   bool note(const RoundShape& shape, std::uint32_t size) {
     const std::lock_guard lock(mutex_);
     const bool moves = shape.kind == OpKind::broadcast;

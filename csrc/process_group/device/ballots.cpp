@@ -13,7 +13,7 @@ fault::Votes Ballots::exchange(fault::HostBallot mine, const Relabel& relabel) {
   fault::Votes votes(terms_.size);
   mine.voted = 1;
   votes[terms_.me.value] = mine;
-  // The next rank stands in for an absent one, which changes no bit of an OR.
+  // The next rank substitutes for an absent one, which changes no bit of an OR.
   RoundShape shape{
       .op = ReduceOp::bor, .dtype = DType::uint8, .numel = votes.size() * sizeof(mine)};
   // The protocol thus detects a different tensor, and allows time to compile for each new shape.

@@ -5,8 +5,9 @@
 
 namespace papilio::pg {
 
-// Ends when all have come or the chair has put them out. Who has not come looks stopped to it, so a
-// rank that is early must not ask before most are there. `present`: null for a joiner.
+// Returns when all members have arrived or the coordinator has evicted them. A member that has not
+// arrived looks stopped, so an early rank must not start a poll before most are there. `present` is
+// null for a joiner.
 void awaitView(engine::Group& group, engine::Group* present, const Rendezvous& next,
                Duration timeout);
 // Requires every member, as torch's reconfigure() does. `timeout` appears in the error.

@@ -1,4 +1,4 @@
-// Who has to go, from what all have answered.
+// Which ranks are evicted, given the replies to a poll.
 #include "fault/protocol/eviction.hpp"
 
 #include <gtest/gtest.h>
@@ -23,7 +23,8 @@ Out judgedOf(std::uint32_t size, bool returns, Fill fill) {
   return judge(poll);
 }
 
-// Each has waited long for these alone. All lack results of makers, but those that are `led`.
+// Each rank has waited long for only these ranks. All lack results of reducers, except the `led`
+// ones.
 Out judged(const std::vector<ContributorSet>& slow, const ContributorSet& led = {}) {
   return judgedOf(static_cast<std::uint32_t>(slow.size()), true, [&](auto r, Status& status) {
     status.slow = status.contributions = slow[r];
@@ -59,7 +60,7 @@ TEST(Eviction, ButNotIfWhatItHasMadeIsSlowToArrive) {
   EXPECT_EQ(judgedWithAMakerThat(lacks_results).ranks, set({1}));
 }
 
-// The word that it lacked came between the answers of the others and its own.
+// The contribution that it lacked arrived between the other ranks' replies and its own.
 TEST(Eviction, AReducerThatIsJustThroughIsNotSlow) {
   const auto through_since = [](Duration waited) {
     return judgedWithAMakerThat([&](Status& status) {
@@ -93,7 +94,7 @@ TEST(Eviction, WhoHasGivenUpMostOfTheOthersGoesAndNotTheOneThatWaitsForIt) {
   EXPECT_EQ(out.ranks, far);
 }
 
-// Rank 0 has lacked the word of rank 1 for long, and that one has not moved either.
+// Rank 0 has long lacked the contribution of rank 1, which has made no progress either.
 Out judgedWhenTheThirdHasWaited(Duration waited) {
   return judgedOf(3, false, [&](auto r, Status& status) {
     status.waited = r == 2 ? waited : 9s;
@@ -106,7 +107,8 @@ TEST(Eviction, ALinkIsNotBlamedWhileAnybodyMoves) {
   EXPECT_TRUE(judgedWhenTheThirdHasWaited(1ms).ranks.empty()) << "it has just woken up";
 }
 
-// Rank 2 makes the result. It came a moment after the others, and lacks the word of rank 0.
+// Rank 2 is the reducer. It entered a moment after the others, and lacks the contribution of rank
+// 0.
 TEST(Eviction, AReducerDoesNotGoWithTheLateRankThatItWaitsFor) {
   const Out decision = judgedOf(4, true, [](auto r, Status& status) {
     status.waited = 1100ms;

@@ -1,4 +1,4 @@
-// What a rank does that may be out.
+// How a rank behaves that may have been evicted.
 #include "fault/protocol/machine.hpp"
 
 #include <gtest/gtest.h>
@@ -106,7 +106,7 @@ TEST(Machine, WhoIsAloneAgainCountsAnew) {
   EXPECT_TRUE(machine.out());
 }
 
-// The maker may have waited for the rank that has gone out.
+// The reducer may have waited for the evicted rank.
 TEST(Machine, WhoIsWaitedForIsNotSlowBeforeAPatienceHasPassedSinceALoss) {
   Settings settings;
   settings.ground.size = 5;
@@ -143,7 +143,7 @@ TEST(Machine, NoResultMakesItForgetARoundThatItIsIn) {
   EXPECT_TRUE(machine.knows(Seq{2}));
 }
 
-// A strict collective waits for a dead rank for as long as that is on the roster.
+// A strict collective waits for a dead rank for as long as that counts as a live member.
 TEST(Machine, ADeathOnAnotherHostIsToldUntilItCounts) {
   Settings settings;
   settings.ground.size = 3;
@@ -180,7 +180,7 @@ TEST(Machine, WhoHasLeftPutsNobodyOut) {
   EXPECT_FALSE(machine.out());
 }
 
-// Rank 0 is the chair for two patiences, in which only rank 1 answers.
+// Rank 0 coordinates for twice the `patience`, in which only rank 1 replies.
 bool staysIfRankOneHears(const ContributorSet& whom, bool returns = true,
                          const std::vector<std::uint32_t>& hosts = {}) {
   Settings settings;
@@ -222,7 +222,7 @@ TEST(Machine, WhoIsSilentInAViewChangeGoesThoughNobodyIsInARound) {
   EXPECT_EQ(coordinator.liveMembers().in(), only(Rank{0}));
 }
 
-// Nobody is in a round, and each of the two waits for the other's word on the next view.
+// No rank is in a round, and each of the two waits for the other's announcement of the next view.
 TEST(Machine, OfTwoThatLoseEachOtherInAViewChangeOneGoes) {
   Settings settings;
   settings.ground.size = 3;

@@ -150,7 +150,7 @@ TEST(Random, NobodyGoesForOneThatWakes) {
   }
 }
 
-// The chair's news of who is out are stuck in its link, or the answers from which it was made.
+// The coordinator's link delays its evictions, or the replies on which they are based.
 TEST(Random, ACoordinatorThatIsCutOffStepByStepDoesNotGoOnAlone) {
   for (const std::uint64_t seed : {292, 8812}) {
     const Played played = play(seed, false, false, true);

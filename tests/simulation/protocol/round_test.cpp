@@ -1,4 +1,4 @@
-// The one rule that random jobs rarely need: nothing is taken from who is not the maker any more.
+// Random jobs rarely need this rule: a rank accepts no result from a former reducer.
 #include <gtest/gtest.h>
 
 #include "fault/protocol/round.hpp"
@@ -31,7 +31,7 @@ TEST(Round, AContributionThatWentElsewhereIsNotAnsweredByTheOldReducer) {
   EXPECT_TRUE(round.wants(next, {seq, ChunkIndex{0}, {next, members.in(), 3, {}}, seq}));
 }
 
-// The sum of the host of ranks 0 and 1 has failed at rank 0, and rank 1, the maker, has timed out.
+// The host's sum of ranks 0 and 1 has failed at rank 0, and the reducer, rank 1, has timed out.
 TEST(Round, WhoHasQuitIsNotAskedForTheSumOfItsHost) {
   const LiveMembers members(Rank{1}, 3);
   RoundShape shape;
@@ -49,7 +49,7 @@ TEST(Round, WhoHasQuitIsNotAskedForTheSumOfItsHost) {
   EXPECT_EQ(std::get<effect::Reduce>(effects[0]).from, only(Rank{2}));
 }
 
-// Its successor has made another one without a word of this rank, and some have taken that.
+// Its successor has computed another result without this rank, and some ranks have accepted that.
 TEST(Round, ARootThatHasQuitPassesNoResultOn) {
   LiveMembers members(Rank{3}, 4);
   RoundShape shape;

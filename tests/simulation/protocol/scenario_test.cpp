@@ -93,7 +93,7 @@ TEST(Scenario, OrLeftBehindIfItCanTakeAState) {
   EXPECT_LT(world.longest(Rank{0}), job.patience * 14 / 10);
 }
 
-// The others wait for the maker, and that for the late one.
+// The others wait for the reducer, which waits for the late rank.
 TEST(Scenario, AndNobodyElseIsTakenForSlow) {
   for (std::uint64_t seed = 1; seed <= 60; ++seed) {
     Job job = four(true);
@@ -139,8 +139,9 @@ TEST(Scenario, ASlowLinkIsBlamedOnlyIfThePlanExpectedMore) {
   }
 }
 
-// A chunk takes ten patiences there, and any message up to one. If that rank is the chair, the
-// answers to one question never come together, and its questions keep others from being the chair.
+// On that link, a chunk takes ten times the `patience`, and any message up to one. If that rank
+// coordinates, the replies to one poll never arrive together, and its polls keep others from
+// coordinating.
 TEST(Scenario, WhoseLinkIsFullGoesAlone) {
   for (const std::uint32_t size : {4U, 8U, 16U}) {
     for (std::uint64_t seed = 1; seed <= 40; ++seed) {
@@ -160,7 +161,7 @@ TEST(Scenario, WhoseLinkIsFullGoesAlone) {
   }
 }
 
-// The next one is the chair for the others, and does not take rank 3 for silent.
+// The next rank coordinates for the others, and does not consider rank 3 silent.
 TEST(Scenario, WhomAloneTheCoordinatorReachesStays) {
   Job job = four(true);
   job.size = 6;
@@ -176,8 +177,8 @@ TEST(Scenario, WhomAloneTheCoordinatorReachesStays) {
   for (std::uint32_t r = 0; r < job.size; ++r) EXPECT_EQ(world.in(Rank{r}), r != 0) << r;
 }
 
-// A small round has one maker, and so one link that stands still. With each maker that went, the
-// next one would be at the end of such a link.
+// A small round has one reducer, and so one stalled link. If the reducer were evicted, each
+// successor would be at the end of such a link.
 TEST(Scenario, WhoseDataDoesNotComeThroughGoesAndNoReducer) {
   for (std::uint32_t victim = 0; victim < 4; ++victim) {
     Job job = four();
@@ -208,9 +209,9 @@ TEST(Scenario, OfTwoHalvesOneGoesOn) {
   for (std::uint32_t r = 0; r < 4; ++r) EXPECT_EQ(world.in(Rank{r}), r < 2);
 }
 
-// The chair loses one of three, and the other one a moment after its answer: before it has heard
-// who is out. Of the two that the chair takes for all it is the lowest, but the others are two of
-// three.
+// The coordinator loses one of three ranks, and the other one just after its reply, before that
+// rank hears of the eviction. The coordinator is the lowest of the two ranks that it still counts,
+// but the others are two of three.
 TEST(SlowScenario, ACoordinatorThatIsCutOffStepByStepDoesNotGoOnAlone) {
   for (Duration second = 20ms; second < 600ms; second += 5ms) {
     SCOPED_TRACE(milliseconds(second));

@@ -1,4 +1,4 @@
-// The ballot on the next view among the ranks of a world, on their real rosters.
+// Runs view changes among the ranks of a world, with their real sets of live members.
 #include <algorithm>
 
 #include "protocol/world.hpp"

@@ -57,8 +57,8 @@ class World {
   void expel(Rank by, const ContributorSet& ranks);
   void slow(Rank from, Rank to, Duration each);  // a data message takes that long
   void wrong(Rank rank);                         // another model from its next round on
-  // All its links take that long for 256 KiB, and are full: packets are lost, and what is behind
-  // one waits for it, up to `stall`. So messages come late and in bursts, on both lanes.
+  // All links of the rank take that long for 256 KiB, and are congested. Data behind a lost packet
+  // waits for up to `stall`, so both data and control messages arrive late and in bursts.
   void congest(Rank rank, Duration chunk, Duration stall);
   void lie(Rank miner);                 // it forges messages from now on
   void withhold(Rank rank, Rank from);  // its data no longer arrives there
@@ -119,7 +119,7 @@ class World {
     Instant armed = Instant::max();
   };
   struct Link {
-    Instant free[2]{};  // when the newest message of each lane arrives
+    Instant free[2]{};  // when the newest control and data messages arrive
     Instant blocked_until[2]{};
     Duration each{}, chunk{}, stall{};
     bool broken = false;
@@ -130,7 +130,8 @@ class World {
   Time clock(Rank rank) const;
   RoundShape shapeOf(Rank rank, Seq seq) const;
   Layout layoutOf(const RoundShape& shape, Seq seq) const;
-  std::int64_t input(Rank rank, Seq seq, ChunkIndex chunk) const;  // what that rank gives to a part
+  // That rank's contribution to a chunk.
+  std::int64_t input(Rank rank, Seq seq, ChunkIndex chunk) const;
   ChunkIndex inTensor(Rank rank, Seq seq, ChunkIndex chunk) const;  // in whichever pass
   Place keyOf(Rank rank, Seq seq, ChunkIndex chunk) const;
   std::int64_t kept(Rank rank, Seq seq, ChunkIndex chunk);
@@ -145,7 +146,7 @@ class World {
   void checkViews();
   void arm(Rank rank);
   void compute(Rank rank);
-  // With so many bytes of payload on the data lane; nothing: a control message.
+  // Sends a data message with so many bytes of payload, or a control message if there is no size.
   void send(Rank from, Rank to, std::optional<std::uint64_t> data, std::function<void()> arrives);
   void giveSignsOfLife();
   ContributorSet anyRanks();

@@ -53,7 +53,7 @@ void play(std::uint64_t seed, Sum& sum) {
       world.network().link(Rank{a}, Rank{b}).jitter = random.upTo(300us);
     }
   }
-  // The root, and sometimes those that would stand in for it one after the other.
+  // The root dies, and sometimes its substitutes, one after the other.
   const auto deaths = std::min<std::uint64_t>(n - 1, random.chance(0.5) ? 1 : random.between(1, 4));
   const Seq about{4 * random.between(1, 6) + random.between(1, 2)};
   const bool any_rank = random.chance(0.3);

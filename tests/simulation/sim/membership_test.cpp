@@ -1,5 +1,6 @@
-// Whole jobs in virtual time, in which ranks are killed, restarted and slowed down. The ballots and
-// the machines of fault/membership make all decisions; a training step is only a duration.
+// Whole jobs in virtual time, in which ranks are killed, restarted and slowed down. The view
+// changes and the machines of fault/membership make all decisions; a training step is only a
+// duration.
 #include <gtest/gtest.h>
 
 #include <algorithm>

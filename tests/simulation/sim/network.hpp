@@ -1,6 +1,6 @@
-// Two lanes per pair of ranks: data (may reorder, repeat, damage) and control (reliable, in order,
-// like one TCP connection). A blocked direction holds messages back as TCP does; when it stays
-// blocked too long the connection breaks at both ends.
+// Each pair of ranks has a transport, which may reorder, repeat and corrupt messages, and a control
+// connection, which is reliable and ordered. A blocked direction holds messages back as TCP does.
+// If it stays blocked too long, the connection breaks at both ends.
 #pragma once
 
 #include <cstddef>
@@ -22,8 +22,8 @@ using SharedBytes = std::shared_ptr<const Bytes>;
 // One direction between two ranks.
 struct Link {
   Duration latency = 50us;
-  Duration jitter{};  // on top, uniform; on the data lane messages overtake each other within it
-  Duration control_delay{};  // on top, on the control lane alone
+  Duration jitter{};  // on top, uniform; on the transport messages overtake each other within it
+  Duration control_delay{};  // on top, on the control connection alone
   double bytes_per_second = 2e9;
   double duplicate = 0;  // probabilities per data message
   double corrupt_payload = 0;
@@ -70,7 +70,7 @@ class Network {
   void unblock(Rank from, Rank to);
   // Every link is as good as new; connections that broke stay so.
   void heal();
-  // That process has closed its data lane: what is on its way from there does not arrive.
+  // That process has closed its transport: what is on its way from there does not arrive.
   void drop(Rank from);
   bool broken(Rank a, Rank b) const { return links_[a.value * n_ + b.value].broken; }
   const NetworkCounters& counters() const { return counters_; }
@@ -88,7 +88,7 @@ class Network {
   struct Direction {
     Link link;
     Instant data_free{};   // when the wire has taken all that was sent so far
-    Instant control_at{};  // arrival of the newest control frame: the lane keeps order
+    Instant control_at{};  // when the newest control frame arrives; frames keep their order
     std::vector<std::function<void()>> held;
     std::deque<std::shared_ptr<Transit>> transits;
     std::uint64_t bytes = 0;

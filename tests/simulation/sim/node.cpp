@@ -111,7 +111,7 @@ void Node::start() {
   });
 }
 
-// The training loop: the next collective starts when the last one left room and after computing.
+// The training loop: the next collective starts after the computation, once a slot is free.
 void Node::plan() {
   if (planned_ || stopped_ || next_ > work_.ops.size() || next_ > finished_ + work_.depth) return;
   planned_ = true;
@@ -219,7 +219,7 @@ void Node::resume() {
   if (!knows_first) run([&] { machine_->onPaused(now(), gap); });
 }
 
-// Others may still wait for results that this rank reduced: they go out first.
+// Others may still wait for results that this rank reduced, so these are sent first.
 void Node::leave() {
   if (!alive() || leaving_) return;
   stopped_ = true;

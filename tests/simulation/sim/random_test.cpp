@@ -130,7 +130,7 @@ void holdTheInvariants(const Kind& suite, std::uint64_t usual) {
   print(tally, first, rounds, jobs);
   EXPECT_EQ(failed, 0u) << "jobs of " << jobs;
   if (only != 0) return;
-  // The faults really happened; who is out meets no more of them.
+  // The faults really happened, but an evicted rank meets no further ones.
   EXPECT_GE(fired * 2, planned);
   EXPECT_GE(rounds, wanted);
   EXPECT_GT(tally.chunks[fault::Source::redone], 0u);

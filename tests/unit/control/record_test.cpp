@@ -62,7 +62,7 @@ TEST(Record, RefusesEverythingElse) {
   }
 }
 
-// They travel in the ballots on new members.
+// Records travel in the view changes that admit new members.
 TEST(Record, FitsIntoAControlMessage) {
   std::vector<Endpoint> places;
   for (int i = 0; i < 20; ++i) {

@@ -120,7 +120,7 @@ INSTANTIATE_TEST_SUITE_P(Widths, ChecksumLoops,
                          ::testing::Values(AesWidth::none, AesWidth::blocks, AesWidth::half_lines,
                                            AesWidth::whole_lines));
 
-// Short ones, and around the end of each band up to the ninth.
+// Short sizes, and those around the end of each block up to the ninth.
 std::vector<std::size_t> sizes() {
   std::vector<std::size_t> out;
   for (std::size_t size = 0; size < 5200; size += size < 600 ? 1 : 37) out.push_back(size);
@@ -215,7 +215,7 @@ TEST_P(ChecksumLoops, ReplaceAndSaveAtAllLengthsAndOffsets) {
   }
 }
 
-// Four bands at once may begin with any set of lanes.
+// Four blocks at once may begin with any set of lanes.
 TEST_P(ChecksumLoops, GoOnInAnyBlock) {
   const Bytes bytes = randomBytes(10 * kChecksumBlock + 77, 8);
   for (std::size_t first = 0; first <= 5 * kChecksumBlock; first += kChecksumBlock / 2) {

@@ -67,7 +67,7 @@ TEST(CreditQueue, TheLowestNeedsNoCredit) {
   EXPECT_EQ(send(queue), Chunks{15}) << "an older round comes first";
 }
 
-// As many are on their way as before it stood in for anybody.
+// As many chunks are in flight as before the reducer became a successor.
 TEST(CreditQueue, ChunksOfSeveralShardsShareTheCredits) {
   CreditQueue queue;
   for (std::uint32_t c = 0; c < 5; ++c) queue.push(item(2, c, 0));
@@ -81,8 +81,7 @@ TEST(CreditQueue, ChunksOfSeveralShardsShareTheCredits) {
   EXPECT_EQ(send(queue), Chunks{}) << "chunk 24 is a window after chunk 20";
 }
 
-// A reducer that takes over a shard hears of its parts in pieces, from each sender in another
-// order.
+// A successor learns of a shard's chunks in pieces, and in a different order from each sender.
 TEST(CreditQueue, SendersThatAreAskedInPiecesDoNotWaitForEachOther) {
   constexpr std::uint32_t kChunks = 24, kSenders = 3;
   for (std::uint32_t seed = 0; seed < 300; ++seed) {

@@ -115,7 +115,7 @@ TEST_P(CheckedSum, ReplacesAnInputAndSavesIt) {
 }
 
 TEST_P(CheckedSum, SaysWhichInputIsDamaged) {
-  constexpr std::uint64_t kNumel = 22'000;  // five bands, and not whole slices
+  constexpr std::uint64_t kNumel = 22'000;  // five checksum blocks, and not whole slices
   for (std::size_t ranks = 2; ranks <= 10; ++ranks) {
     for (std::size_t damaged = 1; damaged < ranks; ++damaged) {
       for (const std::size_t at : {0, 2047, 2048, 16'384, 40'000, 65'535, 65'536, 87'999}) {

@@ -1,5 +1,5 @@
-// Two lanes without sockets: connects several engines of one process through queues, and does to
-// them what real networks and peers do. All switches may be turned from any thread.
+// A network without sockets. It connects several engines of one process through queues, and injects
+// the faults of real networks and peers. Any thread may call its methods.
 #pragma once
 
 #include <atomic>
@@ -22,12 +22,12 @@ struct FakeNode;
 
 class FakeNetwork {
  public:
-  // Nodes are numbered in the order in which their lanes are opened.
+  // Nodes are numbered in the order in which their transports are opened.
   TransportFactory transports();
 
   // The process is gone: its peers see it end, its sends fail, nothing of it arrives any more.
   void kill(std::size_t node);
-  // Its lanes break and its end is there to be seen, but nobody is told until kill().
+  // Its connections break and its end is visible, but no peer is told until kill().
   void killUnheard(std::size_t node);
   // How often that node has looked whether a peer's end is there to be seen.
   std::uint64_t endsAsked(std::size_t node) const;
@@ -36,15 +36,15 @@ class FakeNetwork {
   void thaw(std::size_t node);
   // Messages of one direction stay with the sender (their memory too) until released.
   void stall(std::size_t from, std::size_t to, bool on = true);
-  // A lane that is stalled has another way, by which later messages pass.
+  // A stalled transport gets another route, which later messages take.
   void offerDetours();
   // As over TCP from now on: a payload is there while it is handled, and poisoned then.
   void holdNothing() { holds_ = false; }
-  // Control frames of one direction are kept back until released: one lane overtakes the other.
+  // Holds the control frames of one direction until they are released, so that data overtakes them.
   void holdControl(std::size_t from, std::size_t to, bool on = true);
-  // That share of the control frames goes by the data lane, drawn by chance.
+  // That share of the control frames goes by the transport, drawn by chance.
   void framesByTransport(double share);
-  // The lane breaks, the process lives.
+  // The transport breaks, the process lives.
   void breakTransport(std::size_t node, std::size_t peer);
 
   // What becomes of each data message: how many times it arrives (0: lost), after `change` had its
@@ -65,17 +65,17 @@ class FakeNetwork {
   void throwInProgress(std::size_t node);
   // The node's descriptor says ready for ever.
   void cryWolf(std::size_t node, bool on = true);
-  // Its lane has always done something, so its engine is never idle.
+  // Its transport has always done something, so its engine is never idle.
   void keepBusy(std::size_t node, bool on = true);
-  // The lane refuses to arm, as UCX does while endpoints close.
+  // The transport refuses to arm, as UCX does while endpoints close.
   void refuseArm(std::size_t node, bool on = true);
-  // The next engine cannot open its lane.
+  // The next engine cannot open its transport.
   void failNextOpen(const std::string& why);
 
   // Messages accepted for sending and not completed, of all nodes that live.
   std::size_t inFlight() const;
   std::uint64_t waits(std::size_t node) const;  // how often its thread went to sleep
-  // Its lane wants to be looked at that often from now on.
+  // Its transport wants to be looked at that often from now on.
   void wantsLooks(std::size_t node, Duration longest_sleep);
   Duration longestWait(std::size_t node) const;  // that its thread has planned since
 

@@ -1,4 +1,5 @@
-// Inside of the fake network: one process's mailbox, and the two lanes that read it.
+// The inside of the fake network: one process's mailbox, and the transport and control plane that
+// read it.
 #pragma once
 
 #include "engine/fake_network.hpp"
@@ -16,7 +17,7 @@ struct FakeNode {
   std::map<std::size_t, PeerId> peers;  // node index to the id it has here
   std::map<PeerId, std::string> asked;  // connect() was called for that record
   std::set<std::size_t> up;
-  std::set<std::size_t> closed;  // lanes to those nodes are shut
+  std::set<std::size_t> closed;  // transports to those nodes are shut
   bool dead = false;
   bool frozen = false;
   bool woken = false;
@@ -29,7 +30,7 @@ struct FakeNode {
   std::size_t in_flight = 0;
   std::uint64_t waits = 0;
   Duration longest_wait{};
-  Duration longest_sleep = Duration::max();  // what its lane allows
+  Duration longest_sleep = Duration::max();  // what its transport allows
   std::uint64_t ends_asked = 0;
 
   std::string record() const { return "fake " + std::to_string(process.value); }

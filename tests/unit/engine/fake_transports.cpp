@@ -1,4 +1,4 @@
-// The lanes of one fake process: everything that reports to the engine runs on its own thread.
+// The transport and control plane of a fake process. They report to the engine on its own thread.
 #include <algorithm>
 #include <stdexcept>
 

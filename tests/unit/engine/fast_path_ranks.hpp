@@ -1,4 +1,4 @@
-// Huddles of several ranks on one piece of memory, stepped by one thread in any order.
+// Runs the fast path of several ranks on one piece of memory. One thread steps them in any order.
 #pragma once
 
 #include <gtest/gtest.h>

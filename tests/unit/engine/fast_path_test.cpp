@@ -97,7 +97,7 @@ TEST(FastPath, EndsAlikeForAllWhoeverStandsStillOrGivesUp) {
 }
 
 TEST(FastPath, NobodyWaitsLongForARankThatDiedAtAnyStep) {
-  const RoundShape shape = tolerant(10'000, DType::float64);  // two parts, and no duet
+  const RoundShape shape = tolerant(10'000, DType::float64);  // two chunks, and not pairwise
   const auto inputs = fastPathInputs(2, shape, 1);
   std::map<FastPathEnd, int> seen;
   for (int steps = -1; steps < 7; ++steps) {

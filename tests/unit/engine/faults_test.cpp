@@ -299,7 +299,8 @@ TEST(Teardown, APeerThatLeftIsNotWaitedForNorBlamedForDying) {
   expectRank2Left(cluster);
 }
 
-// A process that ends in good order closes both lanes; the end of the data lane may be seen first.
+// An orderly exit closes the transport and the control connection, and a peer may see the former
+// first.
 TEST(Teardown, WhoseTransportBreaksJustBeforeItsGoodbyeHasLeft) {
   Cluster cluster(3);
   auto& round = start(cluster, 50'000, {0, 1, 2});

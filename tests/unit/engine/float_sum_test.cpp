@@ -45,7 +45,7 @@ TEST(SlowFloatSum, DividesEveryMantissaByEveryNumberOfContributors) {
   }
 }
 
-// Too small and too large for the short way, zeros of both signs, and what is not finite.
+// These are too small or too large for the quick scaling, zeros of both signs, or not finite.
 TEST(FloatSum, ScalesWhatIsAtTheEndsOfTheRange) {
   using Limits = std::numeric_limits<float>;
   std::vector<float> values;

@@ -112,7 +112,8 @@ TEST(Frames, CollectivesDoNotCareWhichWayTheyTake) {
   }
 }
 
-// ENTER goes by the connection, which stands still; what comes after it, by the lane, must wait.
+// ENTER goes by the connection, which stands still; what comes after it, by the transport, must
+// wait.
 TEST(Frames, OneWayWaitsForTheOther) {
   Cluster cluster(3);
   ASSERT_TRUE(gathers(cluster, 0));

@@ -1,5 +1,5 @@
-// Contributions that a reducer reads where their sender has staged them. The fake lane poisons them
-// when they are let go: what is read later shows in the sum.
+// Contributions that a reducer reads where their sender has staged them. The fake transport poisons
+// them when they are let go: what is read later shows in the sum.
 #include <gtest/gtest.h>
 
 #include <map>
@@ -36,8 +36,8 @@ TEST(Held, ContributionsAreReadInPlace) {
   }
 }
 
-// The last contribution to a chunk is summed in the lane's buffer, the earlier ones are copied out
-// of it. The first that node 1 sends of each chunk is damaged, whichever of the two it is.
+// The last contribution to a chunk is summed in the transport's buffer, the earlier ones are copied
+// out of it. The first that node 1 sends of each chunk is damaged, whichever of the two it is.
 TEST(Held, NotLongerThanATransportHasThem) {
   for (const std::uint32_t size : {2U, 4U}) {
     Cluster cluster(size);
@@ -151,8 +151,8 @@ TEST(Held, BlocksForSeveralAreStagedOnce) {
   EXPECT_GE(corrupt, 1);
 }
 
-// Node 1 stands in for node 3, and one of these results does not reach node 2. Node 0 has it, in
-// its tensor at first, and has to pass it on when that has long been used for something else.
+// Node 1 succeeds node 3, and one of these results does not reach node 2. Node 0 has it in its
+// tensor at first, and must pass it on long after that tensor was reused.
 TEST(Held, AResultOutlivesTheTensorThatHadIt) {
   std::vector<std::vector<float>> data;  // outlives the engines, also if a call does not end
   Cluster cluster(4);

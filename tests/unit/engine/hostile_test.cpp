@@ -1,5 +1,5 @@
-// Bytes that are wrong: garbage, impostors, damage, duplicates, overtaking lanes; and the user's
-// memory, which only validated results reach, and only while the round lasts.
+// Wrong bytes: garbage, impostors, corruption, duplicates and reordered messages. Only validated
+// results reach the user's memory, and only while the round lasts.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -124,7 +124,8 @@ TEST(Hostile, AnImpostorIsNotBelieved) {
   expectHealthy(cluster);
 }
 
-// The first makes rank 0 the chair, which tells whoever counts on a rank why that one is out.
+// The first message makes rank 0 the coordinator, which tells any rank that counts on an evicted
+// one why it was evicted.
 TEST(Hostile, ControlMessagesAboutRanksBeyondTheGroupAreDropped) {
   Cluster cluster(3);
   expectHealthy(cluster);
@@ -236,8 +237,8 @@ TEST(Hostile, DamagedChunksThatHoldAllCreditsAreSentAgain) {
             static_cast<double>(seen.size()));
 }
 
-// The first result of a long shard arrives damaged, and the word of it comes late: it is still
-// there, because nobody goes on without it.
+// The first result of a long shard arrives corrupted, and the request to repeat it comes late. The
+// reducer still has it, because no rank continues without it.
 TEST(Hostile, ADamagedResultIsKeptUntilItIsAskedForAgain) {
   Cluster cluster(2);
   constexpr std::uint64_t kNumel = 4U << 20;

@@ -86,8 +86,8 @@ TEST_P(InTensor, ASubstituteForTheRootGivesWhatItHadBefore) {
   }
 }
 
-// Two chunks, all that the lane takes, lie there at once. The credit of the first one is used again
-// while the second is copied.
+// Two chunks, all that the transport takes, lie there at once. The credit of the first one is used
+// again while the second is copied.
 TEST_P(InTensor, TheNextChunkIsAskedForBeforeThoseThatHaveComeAreTaken) {
   constexpr std::size_t kNumel = 9 * kChunk;
   const auto given = times(kNumel, 7);

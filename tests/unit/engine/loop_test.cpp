@@ -1,4 +1,4 @@
-// The progress thread itself: start, wake-ups, failures, spinning lanes, end, fork.
+// The progress thread itself: start, wake-ups, failures, spinning transports, end, fork.
 #include <gtest/gtest.h>
 #include <sys/wait.h>
 #include <time.h>

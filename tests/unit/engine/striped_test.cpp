@@ -97,7 +97,7 @@ TEST(Striped, ScalesTheTensorOfTheOnlyMember) {
 }
 
 // Node 2 comes when the others have copied what they held of each other, and given it back: the
-// fake lane poisons it then.
+// fake transport poisons it then.
 TEST(Striped, HoldsNoPieceWhileAnotherIsLate) {
   constexpr std::size_t kNumel = 1'000'003;
   StrictSums sums(3, kNumel, true);
@@ -127,7 +127,7 @@ TEST(Striped, HoldsNoPieceWhileASecondCallIsOpen) {
   EXPECT_GT(sums.cluster.stat(1, "payloads_held"), 0);
 }
 
-// To its sender a piece that is held looks like one that the lane has not taken yet.
+// To its sender a piece that is held looks like one that the transport has not taken yet.
 TEST(Striped, AnotherGroupSendsWhileAPieceIsUnderWay) {
   constexpr std::size_t kNumel = 131'072, kPiece = kNumel * sizeof(float) / 2;
   StrictSums sums(2, kNumel, true);

@@ -19,7 +19,7 @@ class Sending {
  public:
   Sending() : kept_(pool_.allocate(kBytes)) { std::memset(kept_.data(), 0x5a, kBytes); }
 
-  // Bits that differ in what the lane gets.
+  // Bits that differ in what the transport gets.
   int bits(TestDamage& damage, TestPhase phase, std::uint64_t seq, std::uint32_t chunk,
            std::uint32_t to) {
     BlockRef payload = kept_;

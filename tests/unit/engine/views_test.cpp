@@ -95,7 +95,7 @@ TEST(Views, ABoundaryPassesAtOnceUntilSomethingChanges) {
 
 TEST(Views, AbortEndsAWaitAtABoundary) {
   Cluster cluster(3, hasty(60s));
-  cluster.network.freeze(1);  // its word does not come, and patience is long
+  cluster.network.freeze(1);  // its announcement does not come, and patience is long
   cluster.groups[0]->boundary();
   cluster.groups[2]->retire();
   std::atomic<bool> over{false};

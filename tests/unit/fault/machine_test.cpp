@@ -1,4 +1,4 @@
-// What the simulator does not make: headers that do not fit, and huddles.
+// Cases that the simulator does not produce: headers that do not fit, and the fast path.
 #include "fault/machine.hpp"
 
 #include <gtest/gtest.h>

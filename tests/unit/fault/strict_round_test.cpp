@@ -197,7 +197,7 @@ TEST_F(StrictRoundTest, TheCulpritHearsOfItAndBlamesNobody) {
   EXPECT_TRUE(finish()->report.blamed.empty());
 }
 
-// It was told to be out, and answers that it no longer knows this collective.
+// It was told of its eviction, and replies that it no longer knows this collective.
 TEST_F(StrictRoundTest, WhatARankThatIsLeftOutSaysOfItEndsNothing) {
   spec_.needs_all = false;
   die(Rank{1});

@@ -1,4 +1,4 @@
-// The ballot on the next view: who is in it, where it begins, and that nobody disagrees.
+// The view change decides the next view's members and its boundary, and no two ranks disagree.
 #include "fault/membership/view_change.hpp"
 
 #include <gtest/gtest.h>
@@ -106,8 +106,8 @@ TEST(ViewChange, WithoutTheMajorityThatWasAskedForNothingIsDecided) {
   EXPECT_EQ(view_change.at(8).value().silent, kFour - ContributorSet::firstN(2));
 }
 
-// Members of which `doomed` go out, in that order and at any moment. Each other one hears of it
-// when it likes, and they themselves never: they talk on, or what they say never comes.
+// The `doomed` members are evicted in that order, at any moment. Each other member hears of it at
+// any time, but they never do: they continue to send, or their messages never arrive.
 class Assembly {
  public:
   Assembly(std::uint32_t n, std::vector<Rank> doomed) : n_(n), doomed_(std::move(doomed)) {
@@ -126,7 +126,7 @@ class Assembly {
   struct Move {
     std::uint32_t at;
     Rank about;
-    bool out;  // else its next word comes
+    bool out;  // otherwise its next announcement arrives
   };
   std::vector<Move> moves() const {
     std::vector<Move> out;
@@ -223,7 +223,8 @@ TEST(ViewChangeSearch, NoRandomOrderSplitsMore) {
     std::mt19937_64 random(seed);
     const auto n = static_cast<std::uint32_t>(4 + random() % 2);
     auto doomed = ContributorSet::firstN(n).ranks();
-    if (random() % 2 == 0) std::ranges::shuffle(doomed, random);  // else one maker after the other
+    // Otherwise one coordinator after the other.
+    if (random() % 2 == 0) std::ranges::shuffle(doomed, random);
     doomed.resize(random() % n);
     Assembly assembly(n, doomed);
     for (auto moves = assembly.moves(); !moves.empty(); moves = assembly.moves()) {

@@ -1,4 +1,4 @@
-// Shared memory lanes for tests: in this process, and in a child that can be killed or stopped.
+// Shared-memory transports for tests, in this process and in a child that can be killed or stopped.
 #pragma once
 
 #include <sys/types.h>
@@ -29,7 +29,7 @@ struct Message {
   Bytes payload;
 };
 
-// What a lane reports. `on_message` sees the payload where it lies.
+// What a transport reports. `on_message` sees the payload where it lies.
 struct Recorder : engine::TransportObserver {
   std::vector<Message> messages;
   std::vector<Message> frames;                  // without payload
@@ -50,7 +50,7 @@ struct Recorder : engine::TransportObserver {
   void onPeerEnded(PeerId peer) override { ended.push_back(peer); }
 };
 
-// The lane behind: takes everything at once and remembers how much.
+// The network transport behind shared memory. It accepts everything at once, and counts it.
 class OtherTransport final : public engine::Transport {
  public:
   explicit OtherTransport(engine::TransportObserver& observer);
@@ -85,7 +85,7 @@ class OtherTransport final : public engine::Transport {
 };
 
 struct Node {
-  // `opens`: the lane behind.
+  // `opens` creates the network transport.
   explicit Node(std::uint64_t id, Use use = Use::near, std::string host = "here", bool opens = true,
                 std::chrono::milliseconds opens_within = 10s);
 
@@ -113,14 +113,14 @@ struct Node {
   std::deque<Bytes> heap_;
 };
 
-// As pumpNodes(); takes lanes in braces.
+// Like pumpNodes(), but it accepts a braced list.
 inline bool pump(const std::vector<Node*>& nodes, const std::function<bool()>& done,
                  std::chrono::milliseconds limit = papilio::testing::kLimit) {
   return papilio::testing::pumpNodes(nodes, done, limit);
 }
 
-// A process with a lane of its own that sends `kPayload` bytes to the parent (its peer 0) again and
-// again, or only receives.
+// A process with a transport of its own that sends `kPayload` bytes to the parent (its peer 0)
+// again and again, or only receives.
 class Child {
  public:
   static constexpr std::uint64_t kProcess = 2;

@@ -321,12 +321,12 @@ TEST(ShmPeers, DamagedAddressesAreRefused) {
   ASSERT_TRUE(split(good).own);
   EXPECT_EQ(split(good).other_transport.size(), 10u);
   Bytes huge = good;
-  std::memset(huge.data(), 0xff, 4);  // the other lane's length
+  std::memset(huge.data(), 0xff, 4);  // the other transport's length
   EXPECT_FALSE(split(huge).own);
   EXPECT_TRUE(split(huge).other_transport.empty());
 }
 
-// Each lie breaks the lane to that peer once, with a reason, and touches nothing outside.
+// Each lie breaks the transport to that peer once, with a reason, and touches nothing outside.
 void expectBroken(const std::function<void(Slot&, Liar&)>& lie, const std::string& why) {
   Liar liar;
   Node a(1);

@@ -1,4 +1,4 @@
-// The lane between healthy processes.
+// The transport between healthy processes.
 #include <gtest/gtest.h>
 #include <poll.h>
 #include <sys/stat.h>
@@ -251,8 +251,8 @@ TEST(ShmTransport, WithAProcessThatHasNoSegmentTheOtherTransportIsUsed) {
   EXPECT_EQ(without.other->sent, 1u);
 }
 
-// With a segment or without: one thread wakes for the other lane, and while that is in use it is
-// the one that waits for a collective.
+// With a segment or without: one thread wakes for the other transport, and while that is in use it
+// is the one that waits for a collective.
 TEST(ShmTransport, TheOtherTransportWakesOneThread) {
   const auto readable = [](int fd) {
     pollfd event{fd, POLLIN, 0};

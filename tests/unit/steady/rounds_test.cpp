@@ -1,5 +1,5 @@
 // Whatever a round needs, an earlier one has left: a steady run of them allocates nothing. The
-// ranks are threads of this program, each with an engine of its own and the lanes of one host.
+// ranks are threads of this program, each with an engine of its own and the transports of one host.
 #include <gtest/gtest.h>
 
 #include <algorithm>

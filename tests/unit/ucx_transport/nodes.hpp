@@ -57,7 +57,7 @@ struct Recorder final : engine::TransportObserver {
   void onPeerEnded(PeerId peer) override { ended.push_back(peer); }
 };
 
-// A transport with its observer. Buffers of sends live until the lane is gone.
+// A transport with its observer. Buffers of sends live until the transport is gone.
 struct Node {
   explicit Node(std::uint64_t process);  // over loopback
   explicit Node(Config config);
@@ -82,15 +82,15 @@ std::size_t openDescriptors();
 std::string hexOf(const Bytes& bytes);
 Bytes bytesOf(const std::string& hex);
 
-// As pumpNodes(); takes lanes in braces.
+// Like pumpNodes(), but it accepts a braced list.
 inline bool pump(const std::vector<Node*>& nodes, const std::function<bool()>& done,
                  std::chrono::milliseconds limit = kPatience) {
   return papilio::testing::pumpNodes(nodes, done, limit);
 }
 
-// A process with a lane of its own: connects to the parent's address as process 2 and sends it
-// payloads of 256 KiB without end, receiving whatever comes. The program starts anew (exec), as
-// UCX does not survive a fork.
+// A process with a transport of its own: connects to the parent's address as process 2 and sends it
+// payloads of 256 KiB without end, receiving whatever comes. The program starts anew (exec), as UCX
+// does not survive a fork.
 class Child {
  public:
   explicit Child(Node& parent);

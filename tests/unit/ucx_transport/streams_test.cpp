@@ -1,4 +1,4 @@
-// Which pairs get a stream, and what the lane makes of its two ways.
+// Which pairs get a stream, and what the transport makes of its two ways.
 #include "tcp_transport/streams.hpp"
 
 #include <gtest/gtest.h>
@@ -136,7 +136,7 @@ TEST(Streams, WhatGoesOneWayIsLentAllAlong) {
   EXPECT_TRUE(two.a.seen.queued.empty());
 }
 
-// The receiver's word that it has taken some must not make the sender's kernel drop the rest.
+// The receiver's acknowledgement of some bytes must not make the sender's kernel drop the rest.
 TEST(Streams, WhatTheKernelHasOfASenderThatHasEndedArrives) {
   Two two;
   ASSERT_TRUE(two.getStream(two.a, two.b));
@@ -231,7 +231,7 @@ TEST(Streams, ALivePeerThatIsDisconnectedIsStillHeard) {
   EXPECT_TRUE(two.a.seen.errors.empty() && two.b.seen.errors.empty());
 }
 
-// Two lanes with socket threads, and a stream between them.
+// Two transports with socket threads, and a stream between them.
 struct Threaded : Two {
   static Config withThreads(std::uint64_t process) {
     Config config = overLoopback(process);

@@ -1,4 +1,4 @@
-// A program with one lane, for tests that put its peer on another host
+// A program with one transport, for tests that put its peer on another host
 // (tests/integration/groups/test_announce.py).
 #pragma once
 

@@ -1,4 +1,4 @@
-// Large blocks go into the user's memory band by band, and no band before it has been checked.
+// Large payloads reach the user's memory one checksum block at a time, each after it was verified.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -10,7 +10,7 @@
 namespace papilio::engine::testing {
 namespace {
 
-TEST(Marked, DamageInsideABlockFailsTheCallAndStaysOutOfItsOutput) {
+TEST(ChecksumBlocks, DamageInsideABlockFailsTheCallAndStaysOutOfItsOutput) {
   using Block = std::vector<std::byte>;
   constexpr std::size_t kSize = 200'001;
   constexpr std::byte kOld{1}, kSent{2};
