@@ -46,7 +46,8 @@ std::size_t extensionBytes(MessageType type, std::uint16_t flags) {
              ((flags & kPassedOn) != 0 ? kShapeBytes : 0) +
              ((flags & kNonFiniteDropped) != 0 ? kSetBytes : 0);
     case MessageType::block:
-    case MessageType::piece: return (flags & kMarked) != 0 ? sizeof(IntermediateChecksums) : 0;
+    case MessageType::piece:
+      return (flags & kHasIntermediates) != 0 ? sizeof(IntermediateChecksums) : 0;
   }
   return 0;
 }
@@ -80,7 +81,7 @@ void writeExtension(const DataHeader& header, std::byte* to) {
     }
     writeSets({&header.contributors});
     if ((header.flags & kNonFiniteDropped) != 0) writeSets({&header.nonfinite});
-  } else if ((header.flags & kMarked) != 0) {
+  } else if ((header.flags & kHasIntermediates) != 0) {
     static_assert(kHeaderBytes + sizeof(IntermediateChecksums) <= kMaxEncodedHeader);
     std::memcpy(to, header.intermediates.data(), sizeof(IntermediateChecksums));
   }
@@ -111,7 +112,7 @@ bool readExtension(std::span<const std::byte> bytes, DataHeader& out) {
     if ((out.flags & kPassedOn) != 0 && !takeShape()) return false;
     readSets({&out.contributors});
     if ((out.flags & kNonFiniteDropped) != 0) readSets({&out.nonfinite});
-  } else if ((out.flags & kMarked) != 0) {
+  } else if ((out.flags & kHasIntermediates) != 0) {
     for (std::uint32_t& intermediate : out.intermediates)
       intermediate = reader.read<std::uint32_t>();
   }
@@ -159,7 +160,7 @@ ParseError parse(std::span<const std::byte> bytes, DataHeader& out) {
   if (crc != headerCrc(bytes)) return ParseError::crc;
   const std::uint16_t known = type == MessageType::result         ? kOfResult
                               : type == MessageType::contribution ? kOfContribution
-                                                                  : kMarked;
+                                                                  : kHasIntermediates;
   const bool legal = (fixed.flags & ~known) == 0 &&
                      (fixed.result_digest == 0 || type == MessageType::contribution) &&
                      fixed.src < kMaxRanks && fixed.seq != 0 && fixed.schema != 0;

@@ -36,7 +36,7 @@ inline constexpr std::uint16_t kBansReducer = 32;  // the sender has banned the 
 inline constexpr std::uint16_t kToRelay = 64;      // the receiver adds it to a partial sum
 inline constexpr std::uint16_t kFromRelay = 128;   // a partial sum; implies kOfHost
 // Flag of a block or a piece.
-inline constexpr std::uint16_t kMarked = 16;
+inline constexpr std::uint16_t kHasIntermediates = 16;
 
 struct DataHeader {
   MessageType type = MessageType::contribution;
@@ -67,7 +67,7 @@ struct DataHeader {
   double weight_sum = 0.0;
   // Of both: the oldest round with which the sender, or for a result anybody, is not through.
   Seq open;
-  IntermediateChecksums intermediates{};  // the extension with kMarked
+  IntermediateChecksums intermediates{};  // the extension with kHasIntermediates
 
   bool operator==(const DataHeader&) const = default;
 };

@@ -72,7 +72,7 @@ struct MachineCounters {
   std::uint64_t of_banned = 0;       // of ranks whose data does not count here
   std::uint64_t bans = 0;            // for their model, or by the user
   std::uint64_t passed_on = 0;       // results that this rank gave instead of its data
-  std::uint64_t stood_in = 0;        // chunks that it reduced as a successor
+  std::uint64_t as_successor = 0;    // chunks that it reduced as a successor
   std::uint64_t kept_bytes = 0;      // that it keeps its own value of, after an error
   std::uint64_t equivocations = 0;   // shards of which another rank got other results than this one
 };

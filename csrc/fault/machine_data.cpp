@@ -168,7 +168,7 @@ void Machine::onReduced(Time now, Seq seq, SchemaHash schema, ChunkIndex chunk,
   made.dropped = made.dropped - made.from;
   const Rank owner =
       partial || local == locals_.end() ? made.by : local->second.layout.owner(chunk);
-  if (!made.isOriginal(owner, config_.options.miners)) ++counters_.stood_in;
+  if (!made.isOriginal(owner, config_.options.miners)) ++counters_.as_successor;
   core_.onReduced(now, seq, chunk, made);
 }
 

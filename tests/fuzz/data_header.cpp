@@ -24,7 +24,7 @@ std::vector<Bytes> seeds() {
   add(MessageType::contribution, kOfHost);
   add(MessageType::result, 0);
   add(MessageType::result, kPassedOn | kNonFiniteDropped);
-  add(MessageType::block, kMarked);
+  add(MessageType::block, kHasIntermediates);
   add(MessageType::piece, 0);
   return out;
 }

@@ -214,7 +214,7 @@ void Collectives::addStats(StatsMap& stats) const {
       {"fallback_bytes", c.kept_bytes + fallback_bytes_},
       {"equivocations", c.equivocations},
       {"fetches", c.passed_on},
-      {"redone_chunks", c.stood_in},
+      {"redone_chunks", c.as_successor},
       {"retained_bytes", machine.keptBytes()},
       {"rounds_held", machine.roundsKept()},
       {"rounds_open", calls_.size()},

@@ -51,7 +51,8 @@ std::uint32_t Copier::putAndSum(std::byte* to, std::span<const std::byte> from,
 bool Copier::putIntact(std::byte* to, std::span<const std::byte> from, std::uint64_t whole,
                        const DataHeader& header) const {
   const std::uint32_t sum = header.payload_checksum;
-  if (group_.checksums() && (header.flags & kMarked) != 0 && widestAes() >= AesWidth::half_lines) {
+  if (group_.checksums() && (header.flags & kHasIntermediates) != 0 &&
+      widestAes() >= AesWidth::half_lines) {
     return copyIfIntact(to, from, header.intermediates, sum, wayInto(whole, from.size()));
   }
   if (group_.checksums() && checksum(from) != sum) return false;

@@ -14,7 +14,7 @@ struct StagedBlock : KeptChunk {
   void describeIn(DataHeader& header) const {
     header.payload_checksum = checksum;
     if (!intermediates) return;
-    header.flags |= kMarked;
+    header.flags |= kHasIntermediates;
     header.intermediates = *intermediates;
   }
 };

@@ -42,7 +42,7 @@ DataHeader sample(MessageType type) {
     header.weight_sum = 3.75;
   }
   if (type == MessageType::piece) {
-    header.flags = kMarked;
+    header.flags = kHasIntermediates;
     header.intermediates.front() = 0x11223344;
     header.intermediates.back() = 0x55667788;
   }
@@ -141,7 +141,7 @@ TEST(Wire, AContributionOfAHostSaysWhoseDataItIs) {
   for (std::uint32_t size = 0; size < encoded.size; ++size) {
     ASSERT_NE(parse(encoded.view().first(size), out), ParseError::none) << size;
   }
-  for (const std::uint16_t flag : {kOfHost, kListens, kMarked, kToRelay, kFromRelay}) {
+  for (const std::uint16_t flag : {kOfHost, kListens, kHasIntermediates, kToRelay, kFromRelay}) {
     DataHeader result = sample(MessageType::result);
     result.flags = flag;
     encode(result, encoded);

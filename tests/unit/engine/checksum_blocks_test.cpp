@@ -20,7 +20,7 @@ TEST(ChecksumBlocks, DamageInsideABlockFailsTheCallAndStaysOutOfItsOutput) {
     Cluster cluster(2);
     cluster.network.onData([&](FakeNetwork::Message message) {
       DataHeader header;
-      if (parse(message.header, header) == ParseError::none && header.flags == kMarked) {
+      if (parse(message.header, header) == ParseError::none && header.flags == kHasIntermediates) {
         message.payload.at(hit) ^= std::byte{0x80};
         ++damaged;
       }
