@@ -1,6 +1,6 @@
-// Header of every message on the data lane: 64 bytes, little-endian, its last word a CRC32C of the
-// other 60 and of the extension. The size of that follows from type and flags alone.
-// Nothing here is trusted before parse() said yes.
+// The header of every data message. It has 64 little-endian bytes, of which the last four are a
+// CRC32C of the other 60 and of the extension. The type and the flags determine the extension's
+// size. No field is trusted until parse() has accepted the header.
 #pragma once
 
 #include <array>
@@ -36,7 +36,7 @@ inline constexpr std::uint16_t kBansReducer = 32;  // the sender has banned the 
 inline constexpr std::uint16_t kToRelay = 64;      // the receiver adds it to a partial sum
 inline constexpr std::uint16_t kFromRelay = 128;   // a partial sum; implies kOfHost
 // Flag of a block or a piece.
-inline constexpr std::uint16_t kMarked = 16;
+inline constexpr std::uint16_t kHasIntermediates = 16;
 
 struct DataHeader {
   MessageType type = MessageType::contribution;
@@ -54,11 +54,11 @@ struct DataHeader {
   std::uint32_t payload_checksum = 0;  // core/checksum.hpp; 0 and unchecked with integrity="header"
   float weight = 1.0F;                 // of the contribution: the sum of those it stands for
   // Of a contribution: what its sender got from one reducer some rounds ago
-  // (fault/validation/witness.hpp).
-  std::uint16_t witness = 0;
+  // (fault/validation/digest_check.hpp).
+  std::uint16_t result_digest = 0;
 
-  // Extension of a contribution, and of a result with kPassedOn: lets its maker open the round
-  // before its own rank enters.
+  // The extension of a contribution, and of a result with kPassedOn. It lets the reducer open the
+  // round before its own rank enters.
   RoundShape shape;
   // Extension of a result: who is in it, and the sum of their weights. With kOfHost that of a
   // contribution: whose data it is. With kFromRelay, a contribution has `weight_sum` too.
@@ -67,7 +67,7 @@ struct DataHeader {
   double weight_sum = 0.0;
   // Of both: the oldest round with which the sender, or for a result anybody, is not through.
   Seq open;
-  Marks marks{};  // the extension with kMarked
+  IntermediateChecksums intermediates{};  // the extension with kHasIntermediates
 
   bool operator==(const DataHeader&) const = default;
 };

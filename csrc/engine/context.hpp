@@ -37,12 +37,12 @@ struct EngineContext {
   BlockPool pool{kStagingBudget};
   std::unique_ptr<Transport> transport;
   std::unique_ptr<ControlPlane> control;
-  LinkLane* links = nullptr;  // of the control plane, once a peer has a link
+  LinkTransport* links = nullptr;  // of the control plane, once a peer has a link
   std::multimap<Time, std::function<void()>> timers;
   // A name is a literal, so nearly always the same pointer: found without comparing its letters.
   std::vector<std::pair<const char*, double>> counters;
-  Time moved{};               // when a data lane last did something
-  std::uint64_t emptied = 0;  // how often the data lanes had nothing more to read
+  Time moved{};               // when a transport last did something
+  std::uint64_t emptied = 0;  // how often the transports had nothing more to read
 };
 
 }  // namespace papilio::engine

@@ -1,5 +1,6 @@
-// Liveness and small messages: one authenticated connection per pair of processes, and the one
-// place where the progress thread sleeps. Implemented by the control room (and a fake in tests).
+// Detects failures and carries small messages, over one authenticated connection per pair of
+// processes. It is also the only place where the progress thread sleeps. The module `control`
+// implements it, and the tests have a fake.
 #pragma once
 
 #include <cstddef>
@@ -23,7 +24,7 @@ struct PeerHello {
   std::string host_id;  // equal for processes that share a kernel and a pid namespace
   std::uint32_t pid = 0;
   std::string address;                  // "10.0.0.3:41532" of its control listener
-  std::string versions;                 // "papilio 0.1.0 ucx 1.22.0"
+  std::string versions;                 // "papilio 0.2.0 ucx 1.22.0"
   std::vector<std::byte> data_address;  // Transport::localAddress()
   std::uint32_t network = 0;            // equal for processes that reach each other over loopback
 };
@@ -39,8 +40,8 @@ enum class DownCause : std::uint8_t {
 };
 const char* name(DownCause cause);
 
-// In a ping: what its sender has got from the receiver over the data lane.
-struct LaneNote {
+// A ping reports what its sender has received from the peer through the transport.
+struct TransportNote {
   std::uint64_t messages = 0;
   Duration quiet{};  // since data last came from anybody, or went to anybody
 };
@@ -62,7 +63,7 @@ struct ControlObserver {
   // One frame, valid during the call.
   virtual void onFrame(PeerId peer, std::span<const std::byte> frame) = 0;
   // A ping, which is answered already.
-  virtual void onPing(PeerId peer, const LaneNote& note) = 0;
+  virtual void onPing(PeerId peer, const TransportNote& note) = 0;
   // A ping was answered: round-trip time. Also proof of life of the peer's progress thread.
   virtual void onPong(PeerId peer, Duration rtt) = 0;
   // The result of ControlPlane::openStream(), at either end.
@@ -71,17 +72,17 @@ struct ControlObserver {
   virtual void onNewPeer(const std::string& /*record*/) {}
   // The peer's link ended long ago and has been freed. connect() throws for its record from now on.
   virtual void onPeerForgotten(PeerId) {}
-  // As TransportObserver::onMessage(), from within LinkLane::deliver().
+  // As TransportObserver::onMessage(), from within LinkTransport::deliver().
   virtual void onLinkMessage(PeerId, std::span<const std::byte> /*header*/,
                              std::span<const std::byte> /*payload*/) {}
-  // LinkLane::hasRoom() has returned false, and would now return true.
+  // LinkTransport::hasRoom() has returned false, and would now return true.
   virtual void onLinkRoom(PeerId) {}
 };
 
 // Some peers have an encrypted link, which carries their data instead of the Transport.
-class LinkLane {
+class LinkTransport {
  public:
-  virtual ~LinkLane() = default;
+  virtual ~LinkTransport() = default;
   virtual bool carries(PeerId peer) const = 0;  // known after ControlPlane::connect()
   virtual bool hasRoom(PeerId peer) = 0;
   // Copies the message. `pace` is in bytes per second; zero means no limit.
@@ -90,7 +91,7 @@ class LinkLane {
   // Reports the messages that wait() has read. They are not reported earlier, because the engine
   // must first check whether its process was paused. Returns false if there were none.
   virtual bool deliver() = 0;
-  virtual std::string name(PeerId peer) const = 0;     // as Transport::laneName()
+  virtual std::string name(PeerId peer) const = 0;     // as Transport::transportName()
   virtual std::string trouble(PeerId peer) const = 0;  // why the last call to it failed
 };
 
@@ -122,7 +123,7 @@ class ControlPlane {
   // The caller knows that the peer's process has ended: it goes down now. `how`: for people.
   virtual void onEnded(PeerId peer, const std::string& how) = 0;
   // Asks for an onPong; at most one outstanding per peer, further calls are ignored.
-  virtual void ping(PeerId peer, const LaneNote& note) = 0;
+  virtual void ping(PeerId peer, const TransportNote& note) = 0;
   // For so long the peer's host has acknowledged nothing, though it was asked to.
   virtual Duration hostSilence(PeerId) const { return {}; }
   // Says goodbye to everybody, flushes at most `limit_ms`, closes everything.
@@ -148,7 +149,7 @@ class ControlPlane {
   // For kTransportStream there is one attempt, and the dialer must not write before the other end
   // has. Other keys are retried until kSocketLimit, and both ends may write at once.
   virtual void openStream(PeerId, std::uint64_t /*key*/) {}
-  virtual LinkLane* links() { return nullptr; }
+  virtual LinkTransport* links() { return nullptr; }
   virtual ControlCounters counters() const = 0;
 };
 

@@ -1,5 +1,6 @@
-// The engine: one per process, one progress thread. Feeds events to the groups' protocol machines
-// and performs their effects on the two lanes. Knows nothing of torch.
+// Each process has one engine with one progress thread. It feeds events to the groups' protocol
+// machines, and performs their effects on the transport and the control plane. It does not know
+// torch.
 #pragma once
 
 #include <cstdint>
@@ -28,9 +29,9 @@ namespace papilio::engine {
 
 class Clipping;  // engine/validation/clipping.hpp
 
-// How the engine gets its lanes; both factories run on the progress thread. The drive lock outlives
-// them.
-struct LaneFactory {
+// Creates the engine's transport and control plane. Both factories run on the progress thread, and
+// the drive lock outlives what they create.
+struct TransportFactory {
   std::function<std::unique_ptr<Transport>(TransportObserver&, ProcessId self)> transport;
   std::function<std::unique_ptr<ControlPlane>(ControlObserver&, PeerHello self, DriveLock&)>
       control;
@@ -40,7 +41,7 @@ enum class LogLevel : std::uint8_t { debug, info, warn, error, off };
 using LogFn = std::function<void(LogLevel, const std::string& line)>;
 
 struct EngineConfig {
-  LaneFactory lanes;
+  TransportFactory transports;
   LogFn log;             // one line per event; called on the progress thread
   std::string versions;  // goes into the handshake
 };
@@ -85,8 +86,8 @@ struct Places {
   const std::byte* own = nullptr;
   std::vector<std::byte*> all{};
   std::shared_ptr<const void> holds{};  // memory that belongs to the request
-  // Of a broadcast, but at its root: room for the tensor as it was. That is what this rank gives if
-  // it comes to stand in, and what it has after an error.
+  // A broadcast saves the tensor's old content here, except at its root. This rank sends that
+  // content if it becomes the root's substitute, and restores it after an error.
   std::byte* before = nullptr;
   // Edits the report of a successful call before anybody can read it. It must not block. The
   // reports that it adds to `further` follow that one in the history, because one call can stand
@@ -120,7 +121,7 @@ struct StrictPhase {
     std::byte* recv = nullptr;
     std::uint64_t recv_bytes = 0;
     bool scratch = false;  // nobody reads `recv` unless all is well: damaged bytes may get there
-    // Room for what `recv` had, which it has again if the collective ends with an error.
+    // The old content of `recv` is saved here, and restored if the collective ends with an error.
     std::byte* before = nullptr;
   };
   // Bytes of memory that a rank goes through: what it sends is copied to be sent, what comes is
@@ -168,7 +169,7 @@ struct MessageRequest {
   std::optional<Rank> peer;  // nullopt: receive from anybody
   std::int32_t tag = 0;
   std::byte* data = nullptr;
-  std::uint64_t bytes = 0;  // to receive: the most there is room for
+  std::uint64_t bytes = 0;  // for a receive, the capacity
   bool exact = false;       // … and no less will do
   RoundShape shape;         // for the report
   bool awaited = false;     // as above
@@ -178,7 +179,7 @@ struct PeerInfo {
   Rank rank;
   fault::PeerState state = fault::PeerState::live;
   Incarnation incarnation;
-  std::string lane;
+  std::string transport;
   std::string address;
   double rtt = 0;        // seconds; 0 when unknown
   double goodput = 0;    // bytes/s received from it; 0 when unknown
@@ -201,7 +202,7 @@ class Group;
 // Thread-safe. Every call returns in bounded time.
 class Engine {
  public:
-  // Starts the progress thread; throws std::runtime_error when a lane can not be opened.
+  // Starts the progress thread; throws std::runtime_error when a transport can not be opened.
   static std::shared_ptr<Engine> start(EngineConfig config);
   virtual ~Engine() = default;
 
@@ -238,7 +239,7 @@ class Group {
   virtual std::map<Rank, std::string> waitReady(Duration limit) = 0;
   // Issue order is program order. Sequence numbers start at 1. Never blocks, but that a sum
   // that is `awaited` waits a moment for the others, and may be over when this returns
-  // (huddle.hpp).
+  // (fast_path.hpp).
   virtual Seq submit(AllreduceRequest request, std::optional<Duration> timeout, DoneFn done) = 0;
   virtual Seq submit(StrictRequest request, std::optional<Duration> timeout, DoneFn done) = 0;
   // Attempts only the fast path, without building a request. Unless `sum` is then `done`, the

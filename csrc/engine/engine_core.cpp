@@ -42,15 +42,15 @@ void EngineCore::launch() {
   }
 }
 
-void EngineCore::openLanes() {
-  context_.transport = config_.lanes.transport(receiver_, self_);
+void EngineCore::openTransports() {
+  context_.transport = config_.transports.transport(receiver_, self_);
   context_.pool.useArena(context_.transport->arena());
   PeerHello hello;
   hello.process = self_;
   hello.incarnation = context_.incarnation;
   hello.versions = config_.versions;
   hello.data_address = context_.transport->localAddress();
-  context_.control = config_.lanes.control(receiver_, std::move(hello), drive_lock_);
+  context_.control = config_.transports.control(receiver_, std::move(hello), drive_lock_);
   context_.record = context_.control->localRecord();
   context_.control->watch(context_.transport->eventFd());
 }
@@ -59,7 +59,7 @@ void EngineCore::main(std::promise<void>& started) {
   pthread_setname_np(pthread_self(), "papilio-engine");
   const std::lock_guard mine(drive_lock_);
   try {
-    openLanes();
+    openTransports();
   } catch (...) {
     context_.control.reset();
     context_.transport.reset();
@@ -105,7 +105,7 @@ void EngineCore::runGuarded(Action action) noexcept {
 bool EngineCore::step() {
   advanceClock();
   bool busy = runCommands();
-  // What others wait for goes out before anything else is done.
+  // Messages that other ranks wait for are sent before any other work.
   sends_.pumpDirty();
   if (context_.links != nullptr) busy = context_.links->deliver() || busy;
   for (int round = 0; round < 8; ++round) {
@@ -195,12 +195,12 @@ void EngineCore::sleep() {
 void EngineCore::doze(Duration planned) {
   if (trace_) trace_->flush();
   const Time before = context_.clock.now();
-  // Whoever drives, or is about to, looks after the data lanes.
+  // The thread that drives, or is about to, watches the transport.
   const bool armed = drive_lock_.wanted() ||
                      (driver_ == Driver::none ? armProgress() : context_.transport->armWaiter()) ||
                      driver_ == Driver::awake;
-  // Usually something just arrived. A lane that refuses again and again (it is closing endpoints)
-  // must not cost a whole core.
+  // Usually something just arrived. A transport that refuses again and again (it is closing
+  // endpoints) must not cost a whole core.
   if (!armed && ++refusals_ < kRefusalLimit) return;
   const bool naps = !armed || criesWolf();
   if (!naps) refusals_ = 0;
@@ -217,7 +217,7 @@ void EngineCore::doze(Duration planned) {
   countWakeUp(before);
 }
 
-// The descriptor says ready, the lane has nothing: seen with UCX after a peer's death.
+// The descriptor can be ready although the transport has nothing, as with UCX after a peer's death.
 bool EngineCore::criesWolf() {
   if (idle_wakeups_ < kSpinLimit) return false;
   context_.count("spins");
@@ -239,7 +239,7 @@ bool EngineCore::armProgress() {
   return quiet() ? context_.transport->armIdle() : context_.transport->arm();
 }
 
-// What the lanes show only to those who look matters while something is waited for.
+// Some events of a transport show only when it is polled. They matter while this rank waits.
 Time EngineCore::looksAgain() const {
   const Duration longest = context_.transport->longestSleep();
   return longest == Duration::max() || quiet() ? kNever : context_.clock.now() + longest;
@@ -294,7 +294,7 @@ void EngineCore::teardown() {
     runGuarded([&group = *entry.runtime] { group.abort("the engine was shut down"); });
     runGuarded([&group = *entry.runtime] { group.abandon("the engine was shut down"); });
     if (!entry.leaving) runGuarded([&] { groups_.sayLeave(id); });
-    entry.shared->endHuddles();
+    entry.shared->endFastPath();
     std::lock_guard lock(entry.shared->mutex);
     entry.shared->aborted = entry.shared->left = true;
     entry.shared->changed.notify_all();
@@ -377,7 +377,7 @@ StatsMap EngineCore::collectStats() {
   context_.transport->addStats(out);
   for (const char* name :
        {"bytes.sent", "bytes.received", "bytes.shm.sent", "bytes.shm.received"}) {
-    out[name] += static_cast<double>(huddled_bytes_);
+    out[name] += static_cast<double>(fast_path_bytes_);
   }
   const auto control = context_.control->counters();
   out["rejected.garbage"] = static_cast<double>(control.rejected_garbage);

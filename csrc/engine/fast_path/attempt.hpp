@@ -1,4 +1,4 @@
-// A sum that is tried the short way (huddle.hpp), and what has come of it.
+// A sum that attempts the fast path (fast_path.hpp), and the outcome of that attempt.
 #pragma once
 
 #include <chrono>
@@ -25,8 +25,8 @@ struct WholeSum {
     const double all = (shape.strict ? 1.0 : static_cast<double>(weight)) * ranks;
     return {0, numel, fault::Source::reduced, ContributorSet::firstN(ranks), all};
   }
-  // `room`: of an earlier one, to spare an allocation.
-  fault::Report report(std::vector<fault::ReportChunk> room = {}) const {
+  // `storage` comes from an earlier report, and saves an allocation.
+  fault::Report report(std::vector<fault::ReportChunk> storage = {}) const {
     fault::Report out;
     out.shape = shape;
     out.seq = seq;
@@ -34,7 +34,7 @@ struct WholeSum {
     out.nbytes = shape.numel * elementSize(shape.dtype);
     out.algorithm = algorithm;
     out.elapsed = elapsed;
-    out.chunks = std::move(room);
+    out.chunks = std::move(storage);
     out.chunks.assign(1, first(shape.numel));
     return out;
   }

@@ -16,8 +16,9 @@ class Copier {
   explicit Copier(GroupContext& group);
 
   // Into a new block for others; an empty one without staging memory.
-  KeptChunk stage(std::span<const std::byte> bytes, Marks* marks = nullptr);
-  StagedBlock stageBlock(std::span<const std::byte> bytes);  // a large one with marks
+  KeptChunk stage(std::span<const std::byte> bytes, IntermediateChecksums* intermediates = nullptr);
+  // A large one gets intermediate checksums.
+  StagedBlock stageBlock(std::span<const std::byte> bytes);
   // Into one that is there; returns the checksum.
   std::uint32_t copyForOthers(std::byte* to, std::span<const std::byte> from) {
     return staged_.copy(to, from);

@@ -20,7 +20,7 @@ class GroupRuntime {
 
   Collectives& collectives() { return collectives_; }
   AttemptQueue& attempts() { return attempts_; }
-  Huddles& huddles() { return huddles_; }
+  FastPathControl& fastPathControl() { return fast_path_control_; }
   Messages& messages() { return messages_; }
   Views& views() { return views_; }
 
@@ -30,7 +30,7 @@ class GroupRuntime {
   // For what abort() could not end because a machine failed: every DoneFn still runs.
   void abandon(const std::string& why);
 
-  // Peers and lanes.
+  // Peers and transports.
   void setPeer(Rank rank, PeerId peer) { group_.peers[rank.value] = peer; }
   void onJoin(Rank rank, Incarnation incarnation);
   void onGone(Rank rank, Reason reason, const std::string& evidence);
@@ -39,7 +39,7 @@ class GroupRuntime {
   Produced produce(Rank to, Outgoing& out, bool idle);  // `idle`: the engine has no other work
   void onPosted() {
     group_.hook.onPosted();
-  }  // what produce() filled in has been given to the lane
+  }  // what produce() filled in has been given to the transport
   void tick();
 
   Time nextDeadline() const {
@@ -66,8 +66,8 @@ class GroupRuntime {
   Views views_{group_};
   Messages messages_{group_, copier_};
   Collectives collectives_{group_, copier_, views_, messages_};
-  Huddles huddles_{group_, collectives_};
-  AttemptQueue attempts_{group_, collectives_, huddles_};
+  FastPathControl fast_path_control_{group_, collectives_};
+  AttemptQueue attempts_{group_, collectives_, fast_path_control_};
   std::map<Rank, Reason> lost_miners_;  // that this validator has reported
   bool attached_ = false;               // this rank reaches boundaries
 };

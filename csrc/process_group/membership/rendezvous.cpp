@@ -9,7 +9,9 @@
 #include <sstream>
 
 #include "control/control_plane.hpp"
+#include "control/hello.hpp"
 #include "core/hash.hpp"
+#include "core/release.hpp"
 #include "process_group/membership/failed_start.hpp"
 
 // Rank 0 calls, the others answer, rank 0 writes down who has come. Every call has a number, so
@@ -80,16 +82,19 @@ std::vector<Published> readList(const JobSecret& secret, std::int64_t call,
   return out;
 }
 
-// Throws when the two can not be in one group.
-void requireAgreement(const Published& mine, int rank, const Published& theirs, int r) {
+// Throws when the two can not be in one group. `joins`: that group is running already.
+void requireAgreement(const Published& mine, int rank, const Published& theirs, int r,
+                      bool joins = false) {
   TORCH_CHECK_WITH(DistBackendError, theirs.authentic, "papilio: rank ", r,
                    " has another job secret (from ", theirs.secret_origin, ") than this rank ",
                    rank, " (from ", mine.secret_origin,
                    "), or its entry in the store was changed; set the same PAPILIO_SECRET, or a "
                    "PAPILIO_SECRET_FILE with the same content, on all ranks, or on none");
   TORCH_CHECK_WITH(DistBackendError, theirs.version == mine.version, "papilio: rank ", r, " runs ",
-                   theirs.version, ", this rank ", rank, " runs ", mine.version,
-                   "; install the same version everywhere");
+                   control::printable(std::as_bytes(std::span(theirs.version))), ", this rank ",
+                   rank, " runs ", mine.version, "; ",
+                   joins ? adviseJobVersion(theirs.version, mine.version)
+                         : adviseCommonVersion(theirs.version, mine.version));
   TORCH_CHECK_WITH(DistBackendError, theirs.size == mine.size, "papilio: rank ", r,
                    " was started with world size ", theirs.size, ", this rank ", rank, " with ",
                    mine.size, "; start all ranks with the same world size");
@@ -107,7 +112,7 @@ class Visit {
       : store_(store), secret_(secret), rank_(rank), mine_(std::move(mine)), limit_(limit) {}
 
   // Takes part in the next call. `last`: the newest one so far, `ended`: it has its list.
-  Meeting meet(std::int64_t last, bool ended) {
+  Rendezvous meet(std::int64_t last, bool ended) {
     const std::int64_t number =
         rank_ == 0 ? call() : answer(ended ? last + 1 : std::max<std::int64_t>(last, 1));
     try {
@@ -120,7 +125,7 @@ class Visit {
   }
 
   // Reads and authenticates the list of a call that has ended.
-  Meeting outcome(std::int64_t number) {
+  Rendezvous outcome(std::int64_t number, bool joins = false) {
     const std::string list = store_.get_to_str(listOf(number));
     if (list.starts_with(kFailed)) {
       const auto why = secret_.verify(listOf(number), list.substr(kFailed.size()));
@@ -128,9 +133,9 @@ class Visit {
       C10_THROW_ERROR(DistBackendError, why.value_or("papilio: the start of rank 0 has failed") +
                                             (rank_ == 0 ? "" : " (reported by rank 0)"));
     }
-    Meeting out;
+    Rendezvous out;
     for (const Published& member : readList(secret_, number, list)) {
-      requireAgreement(mine_, rank_, member, static_cast<int>(out.records.size()));
+      requireAgreement(mine_, rank_, member, static_cast<int>(out.records.size()), joins);
       out.records.push_back(member.record);
     }
     TORCH_CHECK_WITH(DistBackendError, std::ssize(out.records) == mine_.size, "papilio: rank ",
@@ -275,11 +280,11 @@ bool hasPredecessor(const JobSecret& secret, std::int64_t call, const std::strin
 
 bool allStartAnew() { return std::getenv("TORCHELASTIC_RUN_ID") != nullptr; }
 
-Meeting meet(c10d::Store& store, const JobSecret& secret, int rank, int size,
-             const std::string& record, const std::string& hierarchy, std::uint64_t group_number,
-             Millis limit, bool rejoin) {
+Rendezvous meet(c10d::Store& store, const JobSecret& secret, int rank, int size,
+                const std::string& record, const std::string& hierarchy, std::uint64_t group_number,
+                Millis limit, bool rejoin) {
   const Published mine{
-      "papilio " PAPILIO_VERSION, size, group_number, hierarchy, secret.origin(), record};
+      versionText(PAPILIO_VERSION), size, group_number, hierarchy, secret.origin(), record};
   const std::int64_t call = store.add(kCalls, 0);
   const bool ended = call > 0 && store.check({listOf(call)});
   const bool late =
@@ -292,7 +297,7 @@ Meeting meet(c10d::Store& store, const JobSecret& secret, int rank, int size,
                    "same RANK");
   const bool joins = late && rejoin;
   Visit visit(store, secret, rank, mine, limit);
-  Meeting out = joins ? visit.outcome(call) : visit.meet(call, ended);
+  Rendezvous out = joins ? visit.outcome(call, joins) : visit.meet(call, ended);
   if (joins) out.view = ViewNumber{0};
   TORCH_CHECK_WITH(DistBackendError, joins || out.records[rank] == record,
                    "papilio: two processes registered as rank ", rank,
@@ -301,7 +306,7 @@ Meeting meet(c10d::Store& store, const JobSecret& secret, int rank, int size,
   return out;
 }
 
-std::vector<std::uint32_t> hostsOf(const Meeting& met) {
+std::vector<std::uint32_t> hostsOf(const Rendezvous& met) {
   std::map<std::uint64_t, std::uint32_t> numbers;
   std::vector<std::uint32_t> out;
   for (std::uint32_t r = 0; r < met.records.size(); ++r) {
@@ -313,7 +318,7 @@ std::vector<std::uint32_t> hostsOf(const Meeting& met) {
   return out;
 }
 
-ContributorSet minersOf(const Meeting& met) {
+ContributorSet minersOf(const Rendezvous& met) {
   const auto members =
       ContributorSet::firstN(static_cast<std::uint32_t>(met.records.size())) - met.absent;
   ContributorSet miners;
@@ -323,7 +328,7 @@ ContributorSet minersOf(const Meeting& met) {
   return miners == members ? ContributorSet{} : miners;
 }
 
-bool onOneHost(const Meeting& met) {
+bool onOneHost(const Rendezvous& met) {
   std::optional<std::uint64_t> host;
   for (std::uint32_t r = 0; r < met.records.size(); ++r) {
     if (met.absent.contains(Rank{r})) continue;
@@ -334,7 +339,7 @@ bool onOneHost(const Meeting& met) {
   return true;
 }
 
-bool areNear(const Meeting& met) {
+bool areNear(const Rendezvous& met) {
   for (std::uint32_t r = 0; r < met.records.size(); ++r) {
     if (!met.absent.contains(Rank{r}) && control::keepsApart(met.records[r])) return false;
   }

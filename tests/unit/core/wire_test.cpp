@@ -29,7 +29,7 @@ DataHeader sample(MessageType type) {
   header.payload_checksum = 0xdeadbeef;
   header.weight = 2.5F;
   if (type == MessageType::contribution) {
-    header.witness = 0x1357;
+    header.result_digest = 0x1357;
     header.shape.numel = 1024;
     header.shape.op = ReduceOp::avg;
     header.shape.dtype = DType::bfloat16;
@@ -42,9 +42,9 @@ DataHeader sample(MessageType type) {
     header.weight_sum = 3.75;
   }
   if (type == MessageType::piece) {
-    header.flags = kMarked;
-    header.marks.front() = 0x11223344;
-    header.marks.back() = 0x55667788;
+    header.flags = kHasIntermediates;
+    header.intermediates.front() = 0x11223344;
+    header.intermediates.back() = 0x55667788;
   }
   return header;
 }
@@ -141,7 +141,7 @@ TEST(Wire, AContributionOfAHostSaysWhoseDataItIs) {
   for (std::uint32_t size = 0; size < encoded.size; ++size) {
     ASSERT_NE(parse(encoded.view().first(size), out), ParseError::none) << size;
   }
-  for (const std::uint16_t flag : {kOfHost, kListens, kMarked, kToRelay, kFromRelay}) {
+  for (const std::uint16_t flag : {kOfHost, kListens, kHasIntermediates, kToRelay, kFromRelay}) {
     DataHeader result = sample(MessageType::result);
     result.flags = flag;
     encode(result, encoded);
