@@ -60,6 +60,11 @@ def _worth(results: Results) -> list[str]:
     ]
 
 
+def _sparse(results: Results) -> list[str]:
+    rows = [row.cells[:2] for row in worth_verdict.sparse(results)]
+    return [_table(["Figure", "Measured"], rows)]
+
+
 def _links(results: Results) -> list[str]:
     def row(name: str) -> list[str]:
         run, result = runs.TABLE[name], results[name]
@@ -127,6 +132,7 @@ def _soak(results: Results) -> list[str]:
 
 _SECTIONS = {
     "worth": (_worth, [*(one.name for one in worth_runs.trials("llama")), *worth_runs.RACES]),
+    "sparse": (_sparse, [trial.name for trial in worth_runs.sparse_trials("llama")]),
     "links": (_links, list(runs.TABLE)),
     "sweep": (_sweep, list(runs.SWEEP)),
     "finetune": (_finetune, ["finetune-alone", "finetune-three"]),

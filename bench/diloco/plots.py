@@ -73,5 +73,5 @@ def soak(result: runs.Result) -> Figure:
     returns.axhline(verdict.RETURN_SECONDS, color=GREY, linestyle=":")
     returns.set(ylabel="seconds from a kill\nto counting again", ylim=(0, None))
     losses.plot(minutes, result["losses"], color=COLOURS[2])
-    losses.set(ylabel="held-out loss", xlabel="minutes (dotted lines are targets)")
+    losses.set(ylabel="held-out loss", xlabel="minutes (dotted lines are the limits of the test)")
     return figure

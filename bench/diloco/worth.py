@@ -18,7 +18,12 @@ from bench.diloco.workloads import WORKLOADS
 from bench.diloco.worth_runs import RACES, Trial
 from papilio._diloco.rules import noise
 
-TRIALS = {trial.name: trial for workload in WORKLOADS for trial in worth_runs.trials(workload)}
+TRIALS = {
+    trial.name: trial
+    for workload in WORKLOADS
+    for trial in (*worth_runs.trials(workload), *worth_runs.sparse_trials(workload))
+}
+_JUDGES = {"worth": worth_verdict.judge, "sparse": worth_verdict.sparse}
 
 
 def train(trial: Trial, rate: float) -> runs.Result:
@@ -110,11 +115,13 @@ def main() -> int:
                 raise AssertionError(f"{failed} runs failed; --missing repeats them")
     for name in filter(RACES.__contains__, names):
         runs.keep(name, race(RACES[name]))
-    page.write("worth")
-    if missing := page.missing("worth"):
-        print(f"the table needs {len(missing)} more runs, which --missing makes")
-        return 0
-    missed = [row for row in worth_verdict.judge(runs.kept()) if not all(row.met)]
+    page.write(*_JUDGES)
+    missed = []
+    for section, judge in _JUDGES.items():
+        if missing := page.missing(section):
+            print(f"the table `{section}` needs {len(missing)} more runs, which --missing makes")
+        else:
+            missed += [row for row in judge(runs.kept()) if not all(row.met)]
     for row in missed:
         print("; ".join(row.cells))
     return 1 if missed else 0

@@ -14,6 +14,7 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
 
 import papilio
 from bench.diloco.training import State, checksum, record
+from bench.diloco.uploads import send_like_a_miner
 from bench.diloco.workloads import WORKLOADS
 from bench.diloco.worth_runs import CHURN, DELAY, EVERY, METHODS, SIZES, STEPS, Trial
 
@@ -58,8 +59,8 @@ class Member:
         record(step="end", weights=checksum(final), steps=[*curve], losses=[*curve.values()])
 
 
-def paced(job: papilio.DiLoCo, total: int) -> Iterator[int]:
-    """``job.steps()`` as on equal machines whose transfers take DELAY steps, whatever the load.
+def paced(job: papilio.DiLoCo, total: int, every: int) -> Iterator[int]:
+    """``job.steps()`` as on equal machines, whose transfers take DELAY steps in EVERY at any load.
 
     DiLoCo's background thread needs the lock below, so it runs each round only when all members
     have made that many steps since they offered their updates.
@@ -73,7 +74,7 @@ def paced(job: papilio.DiLoCo, total: int) -> Iterator[int]:
         if step == 0:
             handoff.changed.acquire()
         yield step
-        is_due = step >= EVERY and (step + 1) % EVERY == DELAY
+        is_due = step >= every and (step + 1) % every == DELAY * every // EVERY
         if is_due and not handoff.changed.wait_for(has_result, PATIENCE):
             raise TimeoutError(f"rank {RANK} got no result of the round before step {step}")
         if step == total - 1:
@@ -103,8 +104,11 @@ def with_diloco(member: Member, trial: Trial) -> float:
     dist.init_process_group("papilio", pg_options=papilio.Options(patience=PATIENCE))
     pooled = trial.members > 1  # One machine has no transfer to wait for.
     options = {"every": EVERY, "samples": member.batch, "overlap": pooled, "on_round": on_round}
-    job = papilio.DiLoCo(member.model, member.optimizer, **options, **METHODS[trial.method] or {})
-    for step in paced(job, member.total) if pooled else job.steps(member.total):
+    options |= METHODS[trial.method] or {}
+    job = papilio.DiLoCo(member.model, member.optimizer, **options)
+    if trial.method == "sparse":
+        send_like_a_miner(job._training.replica.weights, "sparse")
+    for step in paced(job, member.total, options["every"]) if pooled else job.steps(member.total):
         member.step(step)
     steps = counted()
     dist.destroy_process_group()

@@ -13,6 +13,8 @@ DELAY = 4  # steps between a member's update and the arrival of the mean
 LENGTHS = (1, 2, 4, 8)  # of one machine's runs, in units of STEPS
 SIZES = (4, 8)
 DOUBLINGS = (2, 4, 8, 16)  # the sizes on which the share of noise is checked
+SPARSE_SIZES = (4, 16)
+LONGER = 5  # times the sparse codec's seconds, which int4 needs with 20 Mbit/s up and 100 down
 CHURN = 0.2  # the chance that a member loses its optimizer in a round
 SEEDS = (0, 1)
 RACES = {f"race-seed{seed}": seed for seed in SEEDS}
@@ -24,6 +26,8 @@ METHODS: dict[str, dict[str, Any] | None] = {
     "orthogonalize": {"orthogonalize": True},
     "plain": {"outer_momentum": 0},
     "int2": {"codec": "int2"},
+    "sparse": {"codec": "sparse"},
+    "longer": {"every": LONGER * EVERY},
     "churn": {},
     "ddp": None,
 }
@@ -57,6 +61,13 @@ def trials(workload: str) -> list[Trial]:
     kinds += [Trial(workload, "default", size) for size in DOUBLINGS]
     kinds += [Trial(workload, name, n) for name in ("orthogonalize", "plain", "ddp") for n in SIZES]
     kinds += [Trial(workload, name, max(SIZES)) for name in ("churn", "int2")]
+    return [kind._replace(seed=seed) for seed in SEEDS for kind in kinds]
+
+
+def sparse_trials(workload: str) -> list[Trial]:
+    kinds = [Trial(workload, "alone", length=length) for length in LENGTHS]
+    kinds += [Trial(workload, name, n) for name in ("default", "sparse") for n in SPARSE_SIZES]
+    kinds.append(Trial(workload, "longer", max(SPARSE_SIZES)))
     return [kind._replace(seed=seed) for seed in SEEDS for kind in kinds]
 
 

@@ -1,12 +1,13 @@
 """Compares the results of worth.py with their targets."""
 
 import math
+import operator
 import statistics
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from bench.diloco import runs
-from bench.diloco.worth_runs import DOUBLINGS, SEEDS, SIZES, Trial, worth
+from bench.diloco.worth_runs import DOUBLINGS, SEEDS, SIZES, SPARSE_SIZES, Trial, worth
 from papilio._diloco.rules import noise
 
 Results = Mapping[str, runs.Result]
@@ -68,6 +69,27 @@ def pools(workload: str, results: Results) -> list[Row]:
         Row("Worth of 8 with newcomers, relative to none", relative("churn", machines), [0.85]),
         Row('Worth of 8 with `codec="int2"`, relative to int4', relative("int2", machines)),
         Row("Its bytes, relative to int4", relative("int2", sent)),
+    ]
+
+
+def sparse(results: Results) -> list[Row]:
+    def worths(method: str, size: int) -> list[float]:
+        return [worth(Trial("llama", method, size, seed=seed), results) for seed in SEEDS]
+
+    def relative(method: str, size: int) -> list[float]:
+        return list(map(operator.truediv, worths("sparse", size), worths(method, size)))
+
+    sizes = SPARSE_SIZES
+    return [
+        Row(
+            'Worth of 4 and 16 members with `codec="sparse"`', [worths("sparse", n) for n in sizes]
+        ),
+        Row("The same, relative to int4", [relative("default", n) for n in sizes], (0.75, 0.75)),
+        Row(
+            "Worth of 16, relative to int4 with equal time on the link",
+            [relative("longer", max(sizes))],
+            [1.4],
+        ),
     ]
 
 

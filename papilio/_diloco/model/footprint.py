@@ -8,8 +8,6 @@ from papilio._diloco.model.replica import OuterReplica
 from papilio._diloco.records import Momentum, Rule
 from papilio._state import dtensors, memory
 
-_GB = 1e9
-
 
 class Footprint(NamedTuple):
     """In bytes. It omits what depends on the peers, so a refusal is certain."""
@@ -34,17 +32,20 @@ def of(replica: OuterReplica, rule: Rule, is_miner: bool, audits: bool) -> Footp
     return Footprint(state, private) if replica.shares_memory else Footprint(0, state + private)
 
 
+def _gb(nbytes: float) -> str:
+    return f"{nbytes / 1e9:,.1f} GB"
+
+
 def require_room(needed: Footprint, rank: int) -> None:
     """Raises MemoryError. The other ranks of this host may have taken their memory already."""
     ranks = int(os.environ.get("LOCAL_WORLD_SIZE") or 1)
     free, total = memory.with_swap()
     of_host = needed.shared + ranks * needed.private
     if needed.private > free:
-        problem = f"it needs {needed.private / _GB:.3g} GB of host memory, and {free / _GB:.3g} GB"
-        problem += " are available"
+        problem = f"it needs {_gb(needed.private)} of host memory, and {_gb(free)} are available"
     elif of_host > total:
-        problem = f"the {ranks} ranks of its host need {of_host / _GB:.3g} GB of host memory, and"
-        problem += f" it has {total / _GB:.3g} GB"
+        problem = f"the {ranks} ranks of its host need {_gb(of_host)} of host memory"
+        problem += f", and it has {_gb(total)}"
     else:
         return
     raise MemoryError(

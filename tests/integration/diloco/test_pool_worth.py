@@ -87,11 +87,13 @@ result = [finished.noise_share for finished in rounds], said
     assert str(results).count("More members add little") == warnings
 
 
-def test_the_owner_is_told_once_that_miners_lengthen_the_rounds():
+@pytest.mark.parametrize("codec", ["int4", "sparse"])
+def test_the_owner_is_told_once_that_miners_lengthen_the_rounds(codec):
     said = []
     membership = types.SimpleNamespace(say=said.append)
-    pace = Pace(types.SimpleNamespace(rule=Rule(30, "int4"), every=30, membership=membership), True)
+    pace = Pace(types.SimpleNamespace(rule=Rule(30, codec), every=30, membership=membership), True)
     for _ in range(10):
         pace.on_round(steps=120, seconds=12, average=1, uploads=10, work=0.5)
     (warning,) = said
     assert "120 steps instead of every=30" in warning and "admit fewer miners" in warning
+    assert ('codec="sparse"' in warning) == (codec != "sparse")

@@ -1,5 +1,7 @@
 """The tightest limit of the host and of the process's cgroups counts."""
 
+import math
+
 import pytest
 
 from papilio._state import memory
@@ -21,13 +23,19 @@ THROTTLED = {"memory.high": 5, "memory.current": 9}
 
 
 @pytest.mark.parametrize(
-    ("cgroups", "expected"), [(UNLIMITED, 2048), (SLURM, 150), (OLD_CONTAINER, 207), (THROTTLED, 0)]
+    ("cgroups", "left", "limit"),
+    [(UNLIMITED, 2048, 8192), (SLURM, 150, 900), (OLD_CONTAINER, 207, 500), (THROTTLED, 0, 5)],
 )
-def test_the_tightest_limit_counts(cgroups, expected, tmp_path):
+def test_the_tightest_limit_counts(cgroups, left, limit, tmp_path):
     files = {f"sys/fs/cgroup/{name}": text for name, text in cgroups.items()}
-    files["proc/meminfo"] = "MemAvailable:   2 kB\nSwapFree:   99 kB"
+    files["proc/meminfo"] = "MemTotal: 8 kB\nMemAvailable:   2 kB\nSwapTotal: 9 kB\nSwapFree: 9 kB"
     files["proc/self/cgroup"] = "4:memory:/docker/a\n1:cpu:/\n0::/job/task"
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
-    assert memory.unused(tmp_path) == expected
+    assert memory.unused(tmp_path) == left
+    assert memory.with_swap(tmp_path) == (left + 9216, limit + 9216)
+
+
+def test_a_host_that_does_not_tell_has_no_limit(tmp_path):
+    assert memory.with_swap(tmp_path) == (math.inf, math.inf)
