@@ -41,7 +41,8 @@ ARROWS = {
     | TRANSPORT_INTERFACES,
     "tls": {"core", "tls"},
     "control": {"core", "control", "tls"} | TRANSPORT_INTERFACES,
-    "keys": {"keys", "tls", "control/control_plane.hpp", "engine/kernels/codec.hpp"},
+    "keys": {"keys", "tls", "control/control_plane.hpp", "core/crc32c.hpp"}
+    | {"engine/kernels/pieces.hpp"},
     "shm_transport": {"core", "shm_transport"} | TRANSPORT_INTERFACES,
     "process_group": {"core", "engine", "ucx_transport", "control", "shm_transport"}
     | {"process_group", "slices", "cuda/compiler.hpp", "cuda/gpu.hpp", "keys/convert.hpp"}
