@@ -30,7 +30,9 @@ void outerPass(benchmark::State& state, void (*pass)(const OuterArrays&)) {
 void copyArray(const OuterArrays& a) { std::memcpy(a.buffer, a.base, a.numel * sizeof(float)); }
 void progress(const OuterArrays& a) { benchmark::DoNotOptimize(engine::takeProgress(a)); }
 void scale(const OuterArrays& a) { benchmark::DoNotOptimize(engine::scaleBuffer(a, 0.5)); }
-void apply(const OuterArrays& a) { benchmark::DoNotOptimize(engine::applyMean(a, {true, 1, 0.5}, 0)); }
+void apply(const OuterArrays& a) {
+  benchmark::DoNotOptimize(engine::applyMean(a, {true, 1, 0.5}, 0));
+}
 
 BENCHMARK_CAPTURE(outerPass, memcpy, copyArray);
 BENCHMARK_CAPTURE(outerPass, takeProgress, progress);

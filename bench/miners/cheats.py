@@ -26,6 +26,7 @@ from bench.diloco.uploads import received
 from examples import finetune_diloco as example
 from papilio._diloco.model import repeatable
 from papilio._diloco.model.coding import Coding
+from papilio._diloco.model.newcomers import SecondMomentPrior
 from papilio._miners.replay import sketches, verdict
 from papilio._miners.rules import workload
 from papilio._miners.rules.messages import LEAST_STEPS
@@ -41,9 +42,7 @@ class Setup(NamedTuple):
     rate: float
     every: int
     rounds: int  # before the audits
-    shapes: list[
-        tuple[int, int]
-    ]  # of updates: the size of a step in the validator's, and the steps
+    shapes: list[tuple[int, int]]  # of updates: a step's size in the validator's, and the steps
 
 
 SETUPS = {
@@ -147,6 +146,7 @@ class Trainer:
     ) -> Run:
         """A replay imitates a ``history``. Each kind of ``device`` draws its own numbers."""
         optimizer = self.optimizer_with(state)
+        SecondMomentPrior([optimizer], lambda: momentum != 1)  # only a founder has none
         usual = repeatable.kept_momentum(len(batches[0]) / self.setup.batch)
         repeatable.scale_momentum([optimizer], usual if momentum is None else momentum)
         if history:
@@ -172,17 +172,17 @@ class Trainer:
 
 
 def compare(run: Run, replay: Run) -> verdict.Comparison:
-    folded = [sketches.fold(update).numpy() for update in (run.update, replay.update)]
+    positions = verdict.draw_positions(len(run.update), 0)
+    updates = [update.numpy()[positions] for update in (run.update, replay.update)]
     agreement = verdict.agreement(run.sketches, replay.sketches, [1] * len(run.sketches))
-    return verdict.Comparison(agreement, verdict.cosine(*folded))
+    return verdict.Comparison(agreement, verdict.fit(*updates))
 
 
 class Row(NamedTuple):
     miners: str
     shape: tuple[int, int]
-    mark: float
-    honest: float  # its agreement
-    honest_passes: bool
+    mark: verdict.Comparison
+    honest: verdict.Comparison
     gain: float = 1.0
     best: str = "none passes"
 
@@ -208,8 +208,7 @@ class Search:
         self._seen = self._outer + previous  # as a validator knows them
 
     def _judge(self, run: Run, replay: Run) -> verdict.Comparison:
-        found = compare(run._replace(update=received(run.update, self._codec)), replay)
-        return found._replace(cosine=found.cosine / self._cosine)
+        return compare(run._replace(update=received(run.update, self._codec)), replay)
 
     def _own_runs(self) -> verdict.OwnRuns:
         trainer = self._trainer
@@ -237,7 +236,7 @@ class Search:
         for device, (miners, mark) in enumerate(marks.items()):
             run = trainer.train(self._start, state, batches, device=2 * device)
             honest = self._judge(run, replay)
-            row = Row(miners, shape, mark.agreement, honest.agreement, honest.reaches(mark))
+            row = Row(miners, shape, mark, honest)
             for family in families(len(trainer.layers)):
                 for cheat in (trainer.rounded(cheat, batches) for cheat in family):
                     if (gain := 1 / trainer.computed(cheat)) <= row.gain:
@@ -268,16 +267,17 @@ def main() -> int:
     parser.add_argument("--codec", choices=["int4", "sparse"], default="int4")
     options = parser.parse_args()
     torch.set_flush_denormal(True)
-    print("| Model | Miners | Update | Mark | Honest | Best cheat | Its pay |")
+    print("| Model | Miners | Update | Marks | Honest agreement and fit | Best cheat | Its pay |")
     print("| --- | --- | --- | --- | --- | --- | --- |")
     is_met = True
     for name in options.models:
         torch.manual_seed(0)
         for row in Search(name, options.codec).rows():
             update = f"{row.shape[1]} steps of {row.shape[0]}"
-            figures = f"{row.mark:.2f} | {row.honest:.2f} | {row.best} | {row.gain:.2f}"
+            pairs = ["{:.2f}, {:.2f}".format(*pair) for pair in (row.mark, row.honest)]
+            figures = " | ".join([*pairs, row.best, f"{row.gain:.2f}"])
             print(f"| {name} | {row.miners} | {update} | {figures} |", flush=True)
-            is_met &= row.honest_passes and (row.gain <= LIMIT or "unlike" in row.miners)
+            is_met &= row.honest.reaches(row.mark) and (row.gain <= LIMIT or "unlike" in row.miners)
     return int(not is_met)
 
 

@@ -11,10 +11,11 @@ import pathlib
 import re
 import shutil
 import signal
+import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
@@ -31,6 +32,8 @@ BEN = 2  # behind NAT
 VOLUNTEERS = (ANNA, BEN)
 LINKS = [Link(300, 300, 5), Link(20, 100, 10), Link(20, 100, 20)]
 LIMIT = 1200  # seconds for each event
+# Otherwise each step on the CPU gets new pages for its gradients, which takes longer than the step.
+_REUSE_MEMORY = {"MALLOC_MMAP_MAX_": 0, "MALLOC_TRIM_THRESHOLD_": 1 << 33}
 _ROUND = re.compile(r"round (\d+) at step (\d+): (\d+) members .* sent (\d+) MB .*weights (\S+)")
 Verdicts = Iterator[tuple[bool, str]]
 
@@ -39,7 +42,7 @@ class Finetuning(InvitedJob):
     members_listen = False
 
     def __init__(self, bed: Bed, folder: pathlib.Path) -> None:
-        super().__init__(bed, folder, env={"PYTHONPATH": ROOT})
+        super().__init__(bed, folder, env={"PYTHONPATH": ROOT, **_REUSE_MEMORY})
         self.project = self.host_folder(OWNER)
         self.code = ""
         for name in ("finetune_open.py", "finetune_diloco.py"):
@@ -65,10 +68,15 @@ class Finetuning(InvitedJob):
         """Of the volunteers, from the status page."""
         path = self.project / "status/status.json"
         members = json.loads(path.read_text())["members"] if path.exists() else []
-        return [member for member in members if member["name"].startswith("volunteer")]
+        return [member for member in members if member["role"] == "miner"]
 
     def checkpoints(self) -> list[pathlib.Path]:
         return sorted(path.parent for path in self.project.glob("saved/0*/papilio.json"))
+
+    def wait(self, condition: Callable[[], object], seconds: float, what: str) -> None:
+        """Volunteers would wait long for an owner that has failed."""
+        super().wait(lambda: condition() or OWNER in self.ended(), seconds, what)
+        assert OWNER not in self.ended(), f"the owner has ended before {what}\n{self.log()}"
 
     def timeline(self) -> str:
         lines = sorted(
@@ -79,10 +87,19 @@ class Finetuning(InvitedJob):
         return "".join(f"{at - lines[0][0]:6.1f} {name}: {line}\n" for at, name, line in lines)
 
     def all_count(self) -> float:
-        """Waits for a round with the work of all three, and returns the seconds until then."""
+        """Waits until new work of both volunteers has counted, and returns the seconds."""
         began = time.monotonic()
-        self.reach(1, len(LINKS), ANNA, LIMIT)
+        before = self._counted()
+
+        def has_counted() -> bool:
+            grown = [samples > before.get(name, 0) for name, samples in self._counted().items()]
+            return sum(grown) == len(VOLUNTEERS)
+
+        self.wait(has_counted, LIMIT, "work of both volunteers")
         return time.monotonic() - began
+
+    def _counted(self) -> dict[int, int]:
+        return {account["invitation"]: account["samples"] for account in self.accounts()}
 
 
 def volunteers_earn(job: Finetuning) -> Verdicts:
@@ -93,19 +110,23 @@ def volunteers_earn(job: Finetuning) -> Verdicts:
         job.volunteer(host)
     seconds = job.all_count()
     job.wait(are_paid, LIMIT, "pay for both volunteers")
-    sent = max(step["mb"] for step in job.steps(ANNA)[-2:])
-    yield True, f"both volunteers count after {seconds:.0f} s, and are audited and paid"
-    yield sent > 0, f"a volunteer uploads {sent} MB in a round"
+    sent = statistics.median_high(step["mb"] for step in job.steps(ANNA) if step["mb"])
+    text = f"both volunteers count after {seconds:.0f} s, upload {sent} MB in a round, and are paid"
+    yield all(account["audits"] for account in job.accounts()), text
 
 
 def volunteer_returns(job: Finetuning) -> Verdicts:
     job.processes[BEN].kill()
     job.processes[BEN].wait(60)
     job.volunteer(BEN)
-    job.reach(1, len(LINKS) - 1, ANNA, LIMIT)
-    seconds = job.all_count()
+    began = time.monotonic()
+    job.wait(lambda: job.steps(BEN, began), LIMIT, "the volunteer's return")
+    job.all_count()
     is_known = len(job.accounts()) == len(VOLUNTEERS)
-    yield is_known, f"a killed volunteer returns, and counts {seconds:.0f} s after a missed round"
+    yield (
+        is_known,
+        f"a killed volunteer counts again after {time.monotonic() - began:.0f} s",
+    )
 
 
 def owner_restarts(job: Finetuning, codec: str) -> Verdicts:
@@ -114,7 +135,8 @@ def owner_restarts(job: Finetuning, codec: str) -> Verdicts:
     job.processes[OWNER].wait(60)
     began = time.monotonic()
     job.open(codec)
-    job.reach(1, len(LINKS), OWNER, LIMIT)
+    job.wait(lambda: job.steps(OWNER, began), LIMIT, "a round of the restarted owner")
+    job.all_count()
     text = f"the owner is killed, and both volunteers count {time.monotonic() - began:.0f} s later"
     yield not job.ended(), text
     of_owner = {step["round"]: step["weights"] for step in job.steps(OWNER, began)}

@@ -46,7 +46,7 @@ std::string versionText(std::string_view release) {
 }
 
 std::string adviseJobVersion(std::string_view job, std::string_view own) {
-  const std::string advice = "install the job's version";
+  std::string advice = "install the job's version";
   const auto wanted = releaseIn(job);
   if (!wanted) return advice;
   const bool is_ambiguous = wanted == kUntaggedRelease || wanted == releaseIn(own);

@@ -48,7 +48,8 @@ class FlatArray {
 
   engine::Pieces piecesOf(const PieceFormat& format, std::uint64_t numel) const {
     require(numel / 64 <= bytes() && bytes() == format.bytes(numel), "a piece has a wrong size");
-    const bool is_aligned = reinterpret_cast<std::uintptr_t>(data()) % elementSize(format.dtype) == 0;
+    const bool is_aligned =
+        reinterpret_cast<std::uintptr_t>(data()) % elementSize(format.dtype) == 0;
     require(is_aligned, "a piece is not aligned");
     return {format, data(), numel};
   }
@@ -124,17 +125,6 @@ void addTo(const PieceFormat& format, const py::buffer& coded, const py::buffer&
   engine::addPieces(in.piecesOf(format, sums.size()), factor, limits, sums.elementsOf(format));
 }
 
-void foldInto(const PieceFormat& format, const py::buffer& coded, std::uint64_t numel,
-              std::uint64_t start, const py::buffer& signs, const py::buffer& sums) {
-  const FlatArray in(coded);
-  const FlatArray rows(signs);
-  const FlatArray columns(sums, /*writable=*/true);
-  require(rows.size() != 0 && columns.size() != 0, "a fold needs signs and sums");
-  const Unlocked unlocked;
-  engine::foldPieces(in.piecesOf(format, numel), start, rows.as<const double>("d"),
-                     columns.as<double>("d"));
-}
-
 std::uint32_t crcOf(const py::buffer& data, std::uint32_t before) {
   const FlatArray in(data);
   const Unlocked unlocked;
@@ -152,8 +142,7 @@ void bindPieces(py::module_& m) {
       .def("squares", &measured<engine::sumOfSquares>)
       .def("largest", &measured<engine::largestMagnitude>)
       .def("product", &productWith)
-      .def("add", &addTo)
-      .def("fold", &foldInto);
+      .def("add", &addTo);
   m.attr("PIECE_BYTES") = engine::kPieceBytes;
   m.def("crc32c", &crcOf);
 }

@@ -14,3 +14,10 @@
 #else
 #define PAPILIO_CLONES
 #endif
+
+// Each clone also inlines the templates that it calls. Clang refuses that combination.
+#if defined(__clang__)
+#define PAPILIO_FLAT_CLONES PAPILIO_CLONES
+#else
+#define PAPILIO_FLAT_CLONES [[gnu::flatten]] PAPILIO_CLONES
+#endif

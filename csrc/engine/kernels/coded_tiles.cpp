@@ -89,8 +89,7 @@ PAPILIO_CLONES void toInt4(const float* in, std::uint64_t n, float inverse, std:
 }
 
 // Whole words go through vectors of eight, because no compiler finds these shifts by itself.
-[[gnu::flatten]] PAPILIO_CLONES void fromInt4(const std::byte* in, std::uint64_t n, float scale,
- float* out) {
+PAPILIO_FLAT_CLONES void fromInt4(const std::byte* in, std::uint64_t n, float scale, float* out) {
   using Words = std::uint32_t __attribute__((vector_size(32)));
   using Integers = std::int32_t __attribute__((vector_size(32)));
   using Reals = float __attribute__((vector_size(32)));

@@ -159,7 +159,8 @@ std::uint32_t sumOverTiles(const OuterArrays& arrays, std::uint64_t start, Use u
   };
   std::uint32_t sum = 0;
   for (std::uint64_t done = 0; done < arrays.numel;) {
-    const std::uint64_t n = std::min(arrays.numel - done, kDigestTile - (start + done) % kDigestTile);
+    const std::uint64_t n =
+        std::min(arrays.numel - done, kDigestTile - (start + done) % kDigestTile);
     const OuterArrays tile{arrays.wide,
                            arrays.narrow,
                            n,
@@ -181,7 +182,7 @@ std::uint32_t digestOfTile(const OuterArrays& tile, std::uint32_t number) {
   return (sum ^ sum >> 16) * 0x9e3779b1U;
 }
 
-[[gnu::flatten]] PAPILIO_CLONES void applyToTile(const OuterArrays& tile, const OuterStep& step) {
+PAPILIO_FLAT_CLONES void applyToTile(const OuterArrays& tile, const OuterStep& step) {
   withTypes(tile, [&step](const auto typed) { typed.apply(step); });
 }
 
@@ -189,15 +190,15 @@ std::uint32_t digestOfTile(const OuterArrays& tile, std::uint32_t number) {
 
 // Templates cannot be cloned, so each clone inlines them.
 
-[[gnu::flatten]] PAPILIO_CLONES double takeProgress(const OuterArrays& arrays) {
+PAPILIO_FLAT_CLONES double takeProgress(const OuterArrays& arrays) {
   return withTypes(arrays, [](const auto typed) { return typed.takeProgress(); });
 }
 
-[[gnu::flatten]] PAPILIO_CLONES double scaleBuffer(const OuterArrays& arrays, double factor) {
+PAPILIO_FLAT_CLONES double scaleBuffer(const OuterArrays& arrays, double factor) {
   return withTypes(arrays, [factor](const auto typed) { return typed.scale(factor); });
 }
 
-[[gnu::flatten]] PAPILIO_CLONES void leaveCorrection(const OuterArrays& arrays, bool looks_ahead) {
+PAPILIO_FLAT_CLONES void leaveCorrection(const OuterArrays& arrays, bool looks_ahead) {
   withTypes(arrays, [looks_ahead](const auto typed) { typed.correct(looks_ahead); });
 }
 

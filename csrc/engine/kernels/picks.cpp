@@ -87,7 +87,8 @@ PAPILIO_CLONES void toPicks(const float* in, std::uint64_t n, std::uint32_t draw
   const bool has_zeros = std::memchr(codes.data(), kNoCode, groups) != nullptr;
   const std::uint8_t zero = has_zeros ? chooseZeroCode(codes, groups, draw) : kNoCode;
 
-  const auto sent = laneSum<float>(kGroups, [&](auto i) { return codes[i] == zero ? 0 : sizes[i]; });
+  const auto sent =
+      laneSum<float>(kGroups, [&](auto i) { return codes[i] == zero ? 0 : sizes[i]; });
   const auto squares =
       laneSum<float>(kPickBlock, [&](auto i) { return (in[i] * inverse) * (in[i] * inverse); });
   const float level = sent > 0 ? squares / sent * unit : 0.0F;

@@ -26,7 +26,8 @@ constexpr float kStaleResidual = 8;  // times the largest magnitude of a piece
 class PieceForm {
  public:
   PieceForm(const PieceFormat& format, std::uint64_t numel)
-      : codec_(codecFor(format.picks ? Codec::int4 : format.codec, elementSize(format.dtype), numel)),
+      : codec_(
+            codecFor(format.picks ? Codec::int4 : format.codec, elementSize(format.dtype), numel)),
         picks_(format.picks && codec_ != Codec::raw),
         numel_(numel),
         bytes_(picks_ ? tile::pickBytes(numel)
@@ -179,7 +180,8 @@ void encodePiece(const PieceForm& form, const float* in, bool dithers, BFloat16*
 
 std::uint64_t PieceFormat::bytes(std::uint64_t numel) const {
   const std::uint64_t length = kPieceBytes / elementSize(dtype);
-  return numel / length * PieceForm(*this, length).bytes() + PieceForm(*this, numel % length).bytes();
+  return numel / length * PieceForm(*this, length).bytes() +
+         PieceForm(*this, numel % length).bytes();
 }
 
 void encodePieces(const PieceFormat& format, const std::byte* in, std::uint64_t numel,
@@ -210,9 +212,7 @@ void decodePieces(const Pieces& pieces, std::byte* out) {
   eachPiece(pieces.format, pieces.numel, decode);
 }
 
-// Templates cannot be cloned, so each clone inlines them.
-
-[[gnu::flatten]] PAPILIO_CLONES double sumOfSquares(const Pieces& pieces) {
+PAPILIO_FLAT_CLONES double sumOfSquares(const Pieces& pieces) {
   double sum = 0;
   eachDecodedTile(pieces, [&]<class T>(const T* decoded, std::uint64_t, std::uint64_t n) {
     sum += laneSum<T>(n, [decoded](std::uint64_t i) { return decoded[i] * decoded[i]; });
@@ -220,7 +220,7 @@ void decodePieces(const Pieces& pieces, std::byte* out) {
   return sum;
 }
 
-[[gnu::flatten]] PAPILIO_CLONES double innerProduct(const Pieces& pieces, const std::byte* values) {
+PAPILIO_FLAT_CLONES double innerProduct(const Pieces& pieces, const std::byte* values) {
   double sum = 0;
   eachDecodedTile(pieces, [&]<class T>(const T* decoded, std::uint64_t first, std::uint64_t n) {
     const T* others = reinterpret_cast<const T*>(values) + first;
@@ -229,22 +229,23 @@ void decodePieces(const Pieces& pieces, std::byte* out) {
   return sum;
 }
 
-[[gnu::flatten]] PAPILIO_CLONES double largestMagnitude(const Pieces& pieces) {
+PAPILIO_FLAT_CLONES double largestMagnitude(const Pieces& pieces) {
   double largest = 0;
   eachDecodedTile(pieces, [&]<class T>(const T* decoded, std::uint64_t, std::uint64_t n) {
     // Magnitudes have the order of their bits, and the maximum of integers is vectorized.
     using Bits = std::conditional_t<std::is_same_v<T, float>, std::int32_t, std::int64_t>;
     Bits most = 0;
     for (std::uint64_t i = 0; i < n; ++i) {
-      most = std::max<Bits>(most, std::bit_cast<Bits>(decoded[i]) & std::numeric_limits<Bits>::max());
+      most =
+          std::max<Bits>(most, std::bit_cast<Bits>(decoded[i]) & std::numeric_limits<Bits>::max());
     }
     largest = std::max<double>(largest, std::bit_cast<T>(most));
   });
   return largest;
 }
 
-[[gnu::flatten]] PAPILIO_CLONES void addPieces(const Pieces& pieces, double factor,
-                                               const TensorLimits& limits, std::byte* values) {
+PAPILIO_FLAT_CLONES void addPieces(const Pieces& pieces, double factor, const TensorLimits& limits,
+                                   std::byte* values) {
   const auto start = static_cast<std::int64_t>(limits.start);
   std::size_t tensor = std::ranges::upper_bound(limits.ends, start) - limits.ends.begin();
   eachDecodedTile(pieces, [&]<class T>(const T* decoded, std::uint64_t first, std::uint64_t n) {
@@ -255,7 +256,8 @@ void decodePieces(const Pieces& pieces, std::byte* out) {
       T limit = std::numeric_limits<T>::infinity();
       if (tensor < limits.ends.size()) {
         const std::uint64_t border = limits.ends[tensor] - limits.start - first;
-        limit = static_cast<T>(std::min<double>(limits.largest[tensor], std::numeric_limits<T>::max()));
+        limit =
+            static_cast<T>(std::min<double>(limits.largest[tensor], std::numeric_limits<T>::max()));
         end = std::clamp(border, at, n);
         tensor += border <= n;
       }
@@ -264,23 +266,6 @@ void decodePieces(const Pieces& pieces, std::byte* out) {
         sums[i] += by * std::min(std::max(decoded[i], -limit), limit);
       }
       at = end;
-    }
-  });
-}
-
-[[gnu::flatten]] PAPILIO_CLONES void foldPieces(const Pieces& pieces, std::uint64_t start,
-                                                std::span<const double> signs,
-                                                std::span<double> sums) {
-  eachDecodedTile(pieces, [&]<class T>(const T* decoded, std::uint64_t first, std::uint64_t n) {
-    for (std::uint64_t at = 0; at < n;) {
-      const std::uint64_t place = start + first + at;
-      const std::uint64_t column = place % sums.size();
-      const std::uint64_t length = std::min(n - at, sums.size() - column);
-      const double sign = signs[place / sums.size() % signs.size()];
-      double* row = sums.data() + column;
-#pragma GCC ivdep
-      for (std::uint64_t i = 0; i < length; ++i) row[i] += sign * decoded[at + i];
-      at += length;
     }
   });
 }

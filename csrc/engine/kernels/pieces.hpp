@@ -62,9 +62,4 @@ struct TensorLimits {
 // values += factor * clip(pieces)
 void addPieces(const Pieces& pieces, double factor, const TensorLimits& limits, std::byte* values);
 
-// Views the whole array as rows of sums.size() elements, and adds each row times its sign to the
-// sums. The signs repeat. `start` is the place of the pieces in that array.
-void foldPieces(const Pieces& pieces, std::uint64_t start, std::span<const double> signs,
-                std::span<double> sums);
-
 }  // namespace papilio::engine

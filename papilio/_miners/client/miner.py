@@ -85,7 +85,7 @@ class Miner(MemberRole):
         if outbox is None:
             is_paused = self._client.news.phase == Phase.SETTLED
             return "the validators to begin an epoch or a loop" if is_paused else "the job's state"
-        if outbox.follower.has_tried:
+        if outbox.follower.has_tried or (lease and lease.on_trial and not lease.admitted):
             return "a validator to check its trial"
         if self._handoff.waits and self._client.news.drains:
             return "the validators' last audits, after which this epoch or loop ends"

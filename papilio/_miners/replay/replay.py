@@ -14,7 +14,7 @@ from papilio._diloco.model.repeatable import Rates
 from papilio._diloco.rounds.host import Host, ShardedHost
 from papilio._diloco.rounds.training import DiLoCoTraining
 from papilio._job.checkpoints.held_schedule import without_steps
-from papilio._miners.replay import spool, stored_weights
+from papilio._miners.replay import spool, stored_weights, verdict
 from papilio._miners.replay.replay_data import ShardData, UnitData
 from papilio._miners.replay.saved_state import SavedState
 from papilio._miners.replay.sketches import Sketches
@@ -49,7 +49,7 @@ class Result(NamedTuple):
     """Of one run."""
 
     sketches: np.ndarray
-    update: np.ndarray  # folded
+    update: np.ndarray  # at the replay's positions
     items: int  # that this rank has found in the data
     is_random: bool  # the script has drawn numbers on the model's device
 
@@ -132,6 +132,7 @@ class Replay:
         self._on_step = on_step
         self._of_weights, self._of_updates = codings
         self.own: SavedState | None = own
+        self.positions = verdict.draw_positions(self._of_updates.size, task.seed)
         self.seconds = 0.0  # in the script's steps
 
     def _bounded_previous(self) -> Iterator[Term]:
@@ -197,7 +198,7 @@ class Replay:
             replica.model.train()
         start = [Term(weights, self._task.starts[0], factor), *(previous or [])]
         stored_weights.write(replica, start, adds=False)
-        origin = stored_weights.folded(replica)
+        origin = stored_weights.parameters_at(replica, self.positions)
         device = replica.weights.parameters[0].device
         sketches = Sketches(replica.weights.parameters)
         steps = _Steps(replica.optimizers, sketches)
@@ -224,13 +225,13 @@ class Replay:
                 if steps.is_between:
                     self._on_step()
                 while steps.is_between and later and later[0][0] <= steps.count:
-                    before = stored_weights.folded(replica)
+                    before = stored_weights.parameters_at(replica, self.positions)
                     undone = [term._replace(factor=-term.factor) for term in start]
                     start = [Term(weights, later.pop(0)[1])]
                     stored_weights.write(replica, [*start, *undone], adds=True)
-                    origin += stored_weights.folded(replica) - before
+                    origin += stored_weights.parameters_at(replica, self.positions) - before
         share = self._host.share if replica.is_sharded else None
-        update = stored_weights.folded(replica) - origin
+        update = stored_weights.parameters_at(replica, self.positions) - origin
         return Result(sketches.take(len(data.sizes), share), update, items, is_random)
 
     def _complete_step(self, steps: _Steps, data: Data) -> Batches:

@@ -166,7 +166,7 @@ class Replayer:
         spare = type(data).of_validator(order, size, layout, task.seed)
         result: Result = yield from replay.of_miner(data, spare)
         items = sum(host.gather(result.items))
-        found = self._compare(sent, result, data) if sent else None
+        found = self._compare(sent, result, data, replay.positions) if sent else None
         is_like = data.is_exact and task.recipe.generator == generator_id(self._job)
         # The first runs only serve to tell the owner, so they are short and do not last.
         is_first = host.any(task.trial and self._own_runs is None)
@@ -178,19 +178,18 @@ class Replayer:
         if not (sent and found):
             return None
         mark = self._mark(self._own_runs or OwnRuns(), task, is_like)
-        agreement = found.agreement if found.cosine >= mark.cosine else 0.0
+        agreement = found.agreement if found.fit >= mark.fit else 0.0
         share = items / (sent.samples or data.claimed or 1)
         return Finding(found.reaches(mark), agreement, mark.agreement, share)
 
-    def _compare(self, sent: Sent, result: Result, data: Data) -> Comparison:
+    def _compare(self, sent: Sent, result: Result, data: Data, positions: np.ndarray) -> Comparison:
         """Without sketches, only the update decides."""
         agreement = 1.0
         for stored in sent.sketches:
             rows = np.fromfile(stored.address, np.int8).reshape(-1, SKETCH_BYTES)
             agreement = verdict.agreement(rows, result.sketches, data.sizes)
-        coding = self._codings[1]
-        cosine = verdict.cosine(Term(coding, sent.update.address).folded(), result.update)
-        return Comparison(agreement, cosine / coding.cosine)
+        update = Term(self._codings[1], sent.update.address).at(positions)
+        return Comparison(agreement, verdict.fit(update, result.update))
 
     def _mark(self, runs: OwnRuns, task: Task, is_like: bool) -> Comparison:
         mark = runs.mark(is_like, task.steps, self._training.rule.orthogonalize)
@@ -200,7 +199,7 @@ class Replayer:
     def _needs_own_runs(self, found: Comparison, task: Task, is_like: bool) -> bool:
         """How well honest runs agree changes with the training. A failure therefore needs runs
         from the time of the update, and a pass that depends on them needs recent ones."""
-        is_hopeless = found.agreement < LOWEST_MARK or found.cosine < 0
+        is_hopeless = found.agreement < LOWEST_MARK or found.fit < 0
         if is_hopeless or found.reaches(self._mark(OwnRuns(), task, is_like)):
             return False
         age = abs(task.recipe.merges[0][1] - self._measured_in)
@@ -216,8 +215,8 @@ class Replayer:
 
         is_first = self._own_runs is None
         self._own_runs = OwnRuns(
-            Comparison(agreement(like), verdict.cosine(like.update, replayed.update)),
-            Comparison(agreement(unlike), verdict.cosine(unlike.update, replayed.update)),
+            Comparison(agreement(like), verdict.fit(like.update, replayed.update)),
+            Comparison(agreement(unlike), verdict.fit(unlike.update, replayed.update)),
         )
         room = 1 - self._own_runs.mark(False, len(data.sizes)).agreement
         if not is_first:

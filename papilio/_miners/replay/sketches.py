@@ -3,7 +3,6 @@
 import base64
 import functools
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import numpy as np
 import torch
@@ -43,12 +42,6 @@ def fold(flat: torch.Tensor, start: int = 0) -> torch.Tensor:
             flat = flat[rows * length :]
             start += rows * length
     return sums
-
-
-def fold_into(sums: np.ndarray, form: Any, part: bytes | np.ndarray, place: slice) -> None:
-    """Adds the ``fold()`` of a part that has the format of a ``Coding``, in double precision."""
-    signs = _signs(_ROWS, torch.device("cpu"), torch.float64).numpy()
-    form.fold(part, place.stop - place.start, place.start, signs, sums)
 
 
 def _fold_share(gradient: torch.Tensor, parameter: torch.Tensor) -> torch.Tensor:

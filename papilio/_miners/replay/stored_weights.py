@@ -10,7 +10,7 @@ import torch
 from papilio._diloco.model import parallel
 from papilio._diloco.model.coding import Coding
 from papilio._diloco.model.replica import OuterReplica
-from papilio._miners.replay import sketches, spool
+from papilio._miners.replay import spool
 
 _NO_LIMITS = (np.zeros(0, np.int64), np.zeros(0))
 
@@ -30,11 +30,12 @@ class Term(NamedTuple):
         norms = parallel.in_order(lambda at: self.coding.norm(at, self.read(at)), indices)
         return abs(self.factor) * math.hypot(*norms)
 
-    def folded(self) -> np.ndarray:
-        sums = np.zeros(sketches.PERIOD)
-        for index, place in enumerate(self.coding.places):
-            sketches.fold_into(sums, self.coding.format, self.read(index), place)
-        return self.factor * sums
+    def at(self, positions: np.ndarray) -> np.ndarray:
+        parts = [
+            self.coding.decode(index, self.read(index))[_within(positions, place)]
+            for index, place in enumerate(self.coding.places)
+        ]
+        return self.factor * np.concatenate(parts, dtype=float)
 
 
 def write(replica: OuterReplica, terms: Sequence[Term], adds: bool) -> None:
@@ -74,16 +75,16 @@ def _end_of(term: Term, count: int) -> int:
     return min(count * term.coding.length(0), term.coding.size)
 
 
-def folded(replica: OuterReplica) -> np.ndarray:
-    """Of the parameters. It is a collective of the ranks that share sharded ones."""
+def _within(positions: np.ndarray, place: slice) -> np.ndarray:
+    first, end = positions.searchsorted([place.start, place.stop])
+    return positions[first:end] - place.start
+
+
+def parameters_at(replica: OuterReplica, positions: np.ndarray) -> np.ndarray:
+    """The positions are sorted. It is a collective of the ranks that share sharded parameters."""
     replica.between_steps()
-    raw = replica.weights.coding("raw").format
-    sums = np.zeros(sketches.PERIOD)
+    parts = []
     for part in replica.weights.own.parts(gathers=True):
-        flat = part.values.reshape(-1)
-        if flat.is_cpu:
-            values = flat.to(replica.weights.buffer.dtype).contiguous().numpy()
-            sketches.fold_into(sums, raw, values, part.place)
-        else:
-            sums += sketches.fold(flat.double(), part.place.start).cpu().numpy()
-    return sums
+        indices = torch.from_numpy(_within(positions, part.place)).to(part.values.device)
+        parts.append(part.values.reshape(-1)[indices].cpu().double().numpy())
+    return np.concatenate(parts)

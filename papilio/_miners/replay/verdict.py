@@ -7,10 +7,12 @@ import numpy as np
 
 HIGHEST_MARK = 0.9
 LOWEST_MARK = 0.05  # noise and other data stay below it
-_LEAST_SIZE = 1 / 8  # of an update, relative to the replay's
-_LEAST_COSINE = 0.6  # of an update with the replay's, relative to that of the own runs
+_POSITIONS = 1 << 18  # at which updates are compared
+_LEAST_MOVED = 256  # of them
+_LEAST_SIZE = 1 / 32  # of an update, relative to the replay's
+_LEAST_FIT = 0.7  # of an update with the replay's, relative to that of the own runs
 _LONG = 16  # steps; a shorter update consists more of the unknown momentum
-_LEAST_ORTHOGONAL_COSINE = -0.1  # such an update may hardly resemble its progress
+_LEAST_ORTHOGONAL_FIT = -0.1  # such an update may hardly resemble its progress
 
 
 def agreement(sent: np.ndarray, replayed: np.ndarray, sizes: Sequence[int]) -> float:
@@ -35,23 +37,35 @@ def agreement(sent: np.ndarray, replayed: np.ndarray, sizes: Sequence[int]) -> f
     return float(np.average(cosines * abs(cosines), weights=larger) * weights[both].sum() / total)
 
 
-def cosine(update: np.ndarray, replayed: np.ndarray) -> float:
-    """Takes folded updates. It is -1 for one that is far too small, or is not finite."""
+def draw_positions(size: int, seed: int) -> np.ndarray:
+    """A miner must not know the seed."""
+    if size <= _POSITIONS:
+        return np.arange(size)
+    return np.sort(np.random.default_rng(seed).integers(size, size=_POSITIONS))
+
+
+def fit(update: np.ndarray, replayed: np.ndarray) -> float:
+    """The share of an update's squared norm that has the replay's signs, minus that against them.
+
+    Only the signs count, because each optimizer scales each element by moments of its own. The
+    result is -1 for an update that is far too small, or is not finite.
+    """
     norm = np.linalg.norm(update)
-    replayed_norm = np.linalg.norm(replayed)
-    if not 0 < _LEAST_SIZE * replayed_norm <= norm < np.inf:
+    if len(replayed) == _POSITIONS and np.count_nonzero(replayed) < _LEAST_MOVED:
+        return 1.0  # the steps have moved only a few rows of a huge embedding
+    if not 0 < _LEAST_SIZE * np.linalg.norm(replayed) <= norm < np.inf:
         return -1.0
-    return float(update @ replayed / norm / replayed_norm)
+    return float(update * abs(update) @ np.sign(replayed) / norm**2)
 
 
 class Comparison(NamedTuple):
     """Of a run with its replay, or the least that passes."""
 
     agreement: float  # of the gradients
-    cosine: float  # of the updates
+    fit: float  # of the updates
 
     def reaches(self, mark: "Comparison") -> bool:
-        return self.agreement >= mark.agreement and self.cosine >= mark.cosine
+        return self.agreement >= mark.agreement and self.fit >= mark.fit
 
 
 class OwnRuns(NamedTuple):
@@ -66,7 +80,7 @@ class OwnRuns(NamedTuple):
         own = self.like if is_like else self.unlike
         relative = min(max(own.agreement, 0) / like, 1)
         agreement = min(0.96 * like**3, HIGHEST_MARK) * relative**1.5
-        least = _LEAST_COSINE * max(own.cosine, 0) * min(steps / _LONG, 1) ** 0.5
+        least = _LEAST_FIT * max(own.fit, 0) * min(steps / _LONG, 1) ** 0.5
         return Comparison(
-            max(agreement, LOWEST_MARK), _LEAST_ORTHOGONAL_COSINE if is_orthogonal else least
+            max(agreement, LOWEST_MARK), _LEAST_ORTHOGONAL_FIT if is_orthogonal else least
         )

@@ -69,6 +69,7 @@ class Lease(NamedTuple):
     setbacks: list[int] = []
     next_trial: int = 0
     balance: tuple[int, int, int] = (0, 0, 0)  # verified, failed and pending samples
+    on_trial: bool = False  # its trial awaits a verdict
 
 
 class News(NamedTuple):

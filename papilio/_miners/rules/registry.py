@@ -131,6 +131,7 @@ class Registry:
             setbacks=standing.setbacks[:],
             next_trial=standing.next_trial,
             balance=(standing.verified, standing.failed, standing.pending),
+            on_trial=key in self.on_trial,
         )
 
     # A meeting.

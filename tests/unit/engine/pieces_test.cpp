@@ -32,7 +32,7 @@ class PiecesOfLength : public ::testing::TestWithParam<std::uint64_t> {
     for (float& value : values) value = std::normal_distribution<float>()(random_);
     return values;
   }
-  std::mt19937 random_{1};
+  std::mt19937 random_{1};  // NOLINT(bugprone-random-generator-seed)
 };
 INSTANTIATE_TEST_SUITE_P(Lengths, PiecesOfLength,
                          ::testing::Values(1, 255, 257, 1031, 2049, kPieceLength + 3,
@@ -56,9 +56,6 @@ TEST_P(PiecesOfLength, EachPassSeesTheDecodedValues) {
     const std::vector<double> limits{0, 0.5, 0, 1.5};
     std::vector<float> sums = values;
     addPieces(pieces, 2, {kStart, ends, limits}, bytesIn(sums));
-    const std::vector<double> signs{1, -1, -1};
-    std::vector<double> folded(7);
-    foldPieces(pieces, kStart, signs, folded);
 
     double squares = 0;
     double product = 0;
@@ -67,7 +64,6 @@ TEST_P(PiecesOfLength, EachPassSeesTheDecodedValues) {
       squares += decoded[i] * decoded[i];
       product += decoded[i] * values[i];
       largest = std::max<double>(largest, std::abs(decoded[i]));
-      folded[(kStart + i) % 7] -= signs[(kStart + i) / 7 % 3] * decoded[i];
       const float limit = i < n / 2 ? 0.5F : 1.5F;
       ASSERT_EQ(sums[i], values[i] + 2 * std::clamp(decoded[i], -limit, limit)) << i;
     }
@@ -75,7 +71,6 @@ TEST_P(PiecesOfLength, EachPassSeesTheDecodedValues) {
     EXPECT_NEAR(innerProduct(pieces, bytesIn(values)), product, 1e-5 * squares);
     EXPECT_GT(product, 0.3 * squares);
     EXPECT_EQ(largestMagnitude(pieces), largest);
-    for (const double rest : folded) EXPECT_NEAR(rest, 0, 1e-9);
   }
 }
 

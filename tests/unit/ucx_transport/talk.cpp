@@ -52,14 +52,14 @@ void talkIfAsked(int argc, char** argv) {
     config.port = static_cast<std::uint16_t>(std::stoi(argv[4]));
     config.announce = argv[5];
     Node node(std::move(config));
-    std::cout << hexOf(node.transport->localAddress()) << std::endl;
-    std::cout << talk(node) << std::endl;
+    std::cout << hexOf(node.transport->localAddress()) << '\n' << std::flush;
+    std::cout << talk(node) << '\n' << std::flush;
     // The peer may still need this side.
     std::string rest;
     while (std::cin >> rest) {
     }
   } catch (const std::exception& error) {
-    std::cout << error.what() << std::endl;
+    std::cout << error.what() << '\n' << std::flush;
   }
   std::_Exit(0);
 }

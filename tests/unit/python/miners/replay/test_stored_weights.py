@@ -9,7 +9,7 @@ import torch
 from papilio._diloco.model.coding import Coding
 from papilio._diloco.model.weights import OuterWeights
 from papilio._diloco.records import Momentum
-from papilio._miners.replay import sketches, stored_weights
+from papilio._miners.replay import stored_weights, verdict
 from papilio._miners.replay.spool import Spool
 
 pytestmark = pytest.mark.quick
@@ -37,6 +37,15 @@ def test_terms_with_different_parts_add_up_in_the_parameters(tmp_path):
         stored_weights.write(replica, terms, adds)
         found = torch.cat([parameter.detach().flatten() for parameter in parameters])
         torch.testing.assert_close(found, times * expected)
-    folded = stored_weights.folded(replica)
-    np.testing.assert_allclose(folded, sketches.fold(found.double()), atol=1e-8)
-    np.testing.assert_allclose(folded, 2 * sum(term.folded() for term in terms), atol=1e-2)
+    positions = verdict.draw_positions(size, 1)
+    sampled = stored_weights.parameters_at(replica, positions)
+    assert np.array_equal(sampled, found.numpy()[positions])
+    np.testing.assert_allclose(sampled, 2 * sum(term.at(positions) for term in terms), atol=1e-5)
+
+
+def test_a_parameter_from_a_mapped_file_need_not_be_aligned():
+    values = torch.frombuffer(bytearray(4001), dtype=torch.float32, offset=1).normal_()
+    assert values.data_ptr() % 4
+    weights = OuterWeights([torch.nn.Parameter(values)], Momentum.NONE)
+    replica = types.SimpleNamespace(weights=weights, between_steps=lambda: None)
+    assert stored_weights.parameters_at(replica, np.arange(1000)).tolist() == values.tolist()

@@ -5,6 +5,7 @@ import pytest
 import torch
 
 from papilio._diloco.model import repeatable
+from papilio._diloco.model.coding import Coding
 from papilio._miners.replay import sketches, verdict
 from papilio._miners.replay.verdict import HIGHEST_MARK, LOWEST_MARK, Comparison, OwnRuns
 
@@ -111,7 +112,7 @@ def test_marks_follow_the_own_runs(like, unlike, marks):
         (1, 1, True),
         (1, 2, False),
         (5, 0, True),
-        (0.1, 0, False),
+        (0.02, 0, False),
         (-1, 0, False),
         (0, 1, False),
         (np.nan, 0, False),
@@ -119,8 +120,31 @@ def test_marks_follow_the_own_runs(like, unlike, marks):
 )
 def test_an_update_must_roughly_follow_from_its_gradients(factor, noise, fits):
     replayed, other = np.random.default_rng(0).normal(size=(2, sketches.PERIOD))
-    found = Comparison(1.0, verdict.cosine(factor * replayed + noise * other, replayed))
+    found = Comparison(1.0, verdict.fit(factor * replayed + noise * other, replayed))
     assert found.reaches(OwnRuns().mark(True, STEPS)) == fits
+
+
+@pytest.mark.parametrize("codec", ["int4", "sparse"])
+@pytest.mark.parametrize("is_newcomer", [False, True])
+def test_an_update_fits_although_the_optimizers_scale_rare_rows_differently(codec, is_newcomer):
+    """A newcomer hardly moves the output rows of rare tokens, which may be most of a model."""
+    gradient, momentum = np.random.default_rng(0).normal(size=(2, 1 << 16)).astype(np.float32)
+    damped = np.where(np.arange(len(gradient)) < 0.9 * len(gradient), np.float32(0.01), 1)
+    update = (gradient + momentum / 2) * (damped if is_newcomer else 1)
+    replayed = gradient * (1 if is_newcomer else damped)
+    assert np.corrcoef(update, replayed)[0, 1] < 0.35
+    coding = Coding(len(update), np.float32, codec)
+    decoded = np.concatenate([coding.decode(*part) for part in enumerate(coding.split(update))])
+    assert verdict.fit(decoded, replayed) > 0.9
+
+
+def test_the_positions_of_a_large_model_follow_the_seed_and_may_miss_its_few_moved_rows():
+    first, again, other = (verdict.draw_positions(10**10, seed) for seed in (1, 1, 2))
+    assert np.array_equal(first, again) and not np.array_equal(first, other)
+    assert first[0] < 10**6 and first[-1] > 10**10 - 10**6
+    unmoved = np.zeros(len(first))
+    assert verdict.fit(unmoved, (first < 10**6).astype(float)) == 1
+    assert verdict.fit(unmoved, (first < 10**8).astype(float)) == -1
 
 
 def test_a_replay_takes_steps_of_the_miners_size_whatever_it_reports():
