@@ -84,6 +84,7 @@ class Run(NamedTuple):
     update: torch.Tensor
     optimizer: dict
     sketches: np.ndarray
+    decay: torch.Tensor
 
 
 class Trainer:
@@ -162,7 +163,8 @@ class Trainer:
                 self._backward(batch, cheat)
             noted.record(step, self.parameters)
             optimizer.step()
-        return Run(self.weights() - start, optimizer.state_dict(), noted.take(len(batches)))
+        decay = -self.setup.rate * optimizer.defaults["weight_decay"] * len(batches) * start
+        return Run(self.weights() - start, optimizer.state_dict(), noted.take(len(batches)), decay)
 
     def optimizer_with(self, state: dict | None) -> torch.optim.Optimizer:
         optimizer = torch.optim.AdamW(self.parameters, lr=self.setup.rate, fused=True)
@@ -173,7 +175,7 @@ class Trainer:
 
 def compare(run: Run, replay: Run) -> verdict.Comparison:
     positions = verdict.draw_positions(len(run.update), 0)
-    updates = [update.numpy()[positions] for update in (run.update, replay.update)]
+    updates = [update.numpy()[positions] for update in (run.update, replay.update, replay.decay)]
     agreement = verdict.agreement(run.sketches, replay.sketches, [1] * len(run.sketches))
     return verdict.Comparison(agreement, verdict.fit(*updates))
 

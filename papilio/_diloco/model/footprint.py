@@ -42,9 +42,10 @@ def require_room(needed: Footprint, rank: int) -> None:
     free, total = memory.with_swap()
     of_host = needed.shared + ranks * needed.private
     if needed.private > free:
-        problem = f"it needs {_gb(needed.private)} of host memory, and {_gb(free)} are available"
+        problem = f"it needs at least {_gb(needed.private)} of host memory"
+        problem += f", and {_gb(free)} are available"
     elif of_host > total:
-        problem = f"the {ranks} ranks of its host need {_gb(of_host)} of host memory"
+        problem = f"the {ranks} ranks of its host need at least {_gb(of_host)} of host memory"
         problem += f", and it has {_gb(total)}"
     else:
         return

@@ -56,6 +56,12 @@ def kept_momentum(step_size: float = 1.0) -> float:
     return 0.5 / math.sqrt(max(step_size, 1))
 
 
+def decay_per_step(rates: Rates) -> float:
+    """The largest share of a weight that decoupled weight decay removes in a step."""
+    factors = ([*group.get("lr", ()), *group.get("weight_decay", ())] for group in map(dict, rates))
+    return max((math.prod(pair) for pair in factors if len(pair) == 2), default=0.0)
+
+
 def scale_momentum(optimizers: list, factor: float) -> None:
     for momentum in moments_of(optimizers, _MOMENTA):
         momentum.mul_(factor)

@@ -49,7 +49,8 @@ class Result(NamedTuple):
     """Of one run."""
 
     sketches: np.ndarray
-    update: np.ndarray  # at the replay's positions
+    update: np.ndarray  # at the replay's positions, like the next one
+    decay: np.ndarray  # the most that weight decay has contributed
     items: int  # that this rank has found in the data
     is_random: bool  # the script has drawn numbers on the model's device
 
@@ -199,6 +200,7 @@ class Replay:
         start = [Term(weights, self._task.starts[0], factor), *(previous or [])]
         stored_weights.write(replica, start, adds=False)
         origin = stored_weights.parameters_at(replica, self.positions)
+        decay = -repeatable.decay_per_step(self._task.rates) * len(data.sizes) * origin
         device = replica.weights.parameters[0].device
         sketches = Sketches(replica.weights.parameters)
         steps = _Steps(replica.optimizers, sketches)
@@ -232,7 +234,7 @@ class Replay:
                     origin += stored_weights.parameters_at(replica, self.positions) - before
         share = self._host.share if replica.is_sharded else None
         update = stored_weights.parameters_at(replica, self.positions) - origin
-        return Result(sketches.take(len(data.sizes), share), update, items, is_random)
+        return Result(sketches.take(len(data.sizes), share), update, decay, items, is_random)
 
     def _complete_step(self, steps: _Steps, data: Data) -> Batches:
         for _ in range(_MOST_PLACEHOLDERS):

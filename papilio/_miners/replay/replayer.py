@@ -189,7 +189,7 @@ class Replayer:
             rows = np.fromfile(stored.address, np.int8).reshape(-1, SKETCH_BYTES)
             agreement = verdict.agreement(rows, result.sketches, data.sizes)
         update = Term(self._codings[1], sent.update.address).at(positions)
-        return Comparison(agreement, verdict.fit(update, result.update))
+        return Comparison(agreement, verdict.fit(update, result.update, result.decay))
 
     def _mark(self, runs: OwnRuns, task: Task, is_like: bool) -> Comparison:
         mark = runs.mark(is_like, task.steps, self._training.rule.orthogonalize)
@@ -213,11 +213,12 @@ class Replayer:
             pair = (run.sketches[:steps], replayed.sketches[:steps])
             return verdict.agreement(*pair, data.sizes[:steps])
 
+        def compare(run: Result) -> Comparison:
+            fit = verdict.fit(run.update, replayed.update, replayed.decay)
+            return Comparison(agreement(run), fit)
+
         is_first = self._own_runs is None
-        self._own_runs = OwnRuns(
-            Comparison(agreement(like), verdict.fit(like.update, replayed.update)),
-            Comparison(agreement(unlike), verdict.fit(unlike.update, replayed.update)),
-        )
+        self._own_runs = OwnRuns(compare(like), compare(unlike))
         room = 1 - self._own_runs.mark(False, len(data.sizes)).agreement
         if not is_first:
             return

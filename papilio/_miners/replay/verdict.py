@@ -10,6 +10,7 @@ LOWEST_MARK = 0.05  # noise and other data stay below it
 _POSITIONS = 1 << 18  # at which updates are compared
 _LEAST_MOVED = 256  # of them
 _LEAST_SIZE = 1 / 32  # of an update, relative to the replay's
+_CODED_SQUARES = 10  # of a sparse update, relative to those of the progress, at most
 _LEAST_FIT = 0.7  # of an update with the replay's, relative to that of the own runs
 _LONG = 16  # steps; a shorter update consists more of the unknown momentum
 _LEAST_ORTHOGONAL_FIT = -0.1  # such an update may hardly resemble its progress
@@ -44,18 +45,23 @@ def draw_positions(size: int, seed: int) -> np.ndarray:
     return np.sort(np.random.default_rng(seed).integers(size, size=_POSITIONS))
 
 
-def fit(update: np.ndarray, replayed: np.ndarray) -> float:
+def fit(update: np.ndarray, replayed: np.ndarray, decay: np.ndarray) -> float:
     """The share of an update's squared norm that has the replay's signs, minus that against them.
 
-    Only the signs count, because each optimizer scales each element by moments of its own. The
-    result is -1 for an update that is far too small, or is not finite.
+    Only the signs count, because each optimizer scales each gradient by moments of its own. Where
+    one of them has damped the gradient, weight decay sets the sign instead. ``decay`` is the most
+    that it can have added. The result is -1 for an update that is far too small, or is not finite.
     """
-    norm = np.linalg.norm(update)
     if len(replayed) == _POSITIONS and np.count_nonzero(replayed) < _LEAST_MOVED:
         return 1.0  # the steps have moved only a few rows of a huge embedding
-    if not 0 < _LEAST_SIZE * np.linalg.norm(replayed) <= norm < np.inf:
+    if not 0 < _LEAST_SIZE * np.linalg.norm(replayed) <= np.linalg.norm(update) < np.inf:
         return -1.0
-    return float(update * abs(update) @ np.sign(replayed) / norm**2)
+    has_only_decayed = (replayed * decay > 0) & (abs(replayed) <= 2 * abs(decay))
+    squares = np.where(has_only_decayed, 0, update**2)
+    signs = np.sign(update) * np.sign(replayed)
+    excused = min(squares[(signs < 0) & (update * decay > 0)].sum(), _CODED_SQUARES * decay @ decay)
+    judged = squares.sum() - excused
+    return float((squares @ signs + excused) / judged) if judged > 0 else 0.0
 
 
 class Comparison(NamedTuple):

@@ -84,7 +84,10 @@ class Payroll:
         if verdict.outcome == Outcome.FAILED:
             kind = "trial" if verdict.trial else "audit"
             why = f"with an agreement of {verdict.agreement:.3f} instead of {verdict.mark:.3f}"
-            why = why if verdict.mark else "because its claim does not fit the data or the limits"
+            if not verdict.mark:
+                why = "because its claim does not fit the data or the limits"
+            elif not verdict.agreement:
+                why = "because its update does not follow from the gradients of its data"
             say(f"the {kind} of {who} has failed at rank {home} {why}")
         elif verdict.trial and not standing.setbacks:
             say(f"{who} has passed its trial, so its work counts")

@@ -22,7 +22,8 @@ except MemoryError as error:
 def test_a_model_that_cannot_fit_is_refused_with_the_figure(momentum, figure):
     with Cluster(1) as ranks:
         (message,) = ranks.run(SOURCE.format(momentum=momentum))
-    assert f"rank 0 cannot train this model with DiLoCo, because it needs {figure}" in message
+    assert "rank 0 cannot train this model with DiLoCo, because it needs" in message
+    assert f"at least {figure} of host memory" in message
     assert "Use a host with more memory" in message
 
 
@@ -32,5 +33,5 @@ def test_the_ranks_of_a_host_count_their_shared_memory_once(monkeypatch):
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "4")
     footprint.require_room(needed, 3)
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "8")
-    with pytest.raises(MemoryError, match=r"rank 3 .* the 8 ranks of its host need 44.0 GB"):
+    with pytest.raises(MemoryError, match=r"the 8 ranks of its host need at least 44.0 GB"):
         footprint.require_room(needed, 3)

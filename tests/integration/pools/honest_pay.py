@@ -39,6 +39,9 @@ for _name, _options in (
     ("orthogonalize", {"orthogonalize": True}),
 ):
     ROWS[f"GPT-2 with dropout, {_name}"] = {"model": "gpt2", "options": _options}
+ROWS["GPT-2 with rare tokens and weight decay"] = dict(
+    model="gpt2", rare_tokens=8000, weight_decay=0.1, options={"audit_every": 10}
+)
 _LIMITED = {"max_steps": 250, "samples": 40_000}
 ROWS["GPT-2, Trainer with max_steps"] = dict(_LIMITED, model="gpt2", loop="trainer", accumulate=2)
 ROWS["Masked language model, Lightning with max_steps"] = dict(

@@ -105,6 +105,7 @@ def model_and_loader():
 
         sizes = dict(vocab_size=128, hidden_size=64, num_hidden_layers=1, num_attention_heads=2)
         sizes |= dict(max_position_embeddings=LENGTH, attn_implementation="eager")
+        sizes["vocab_size"] += SETTINGS.get("rare_tokens", 0)
         rows = Texts()
         if SETTINGS["model"] == "gpt2":
             model = transformers.GPT2LMHeadModel(transformers.GPT2Config(**sizes))
@@ -126,6 +127,8 @@ def model_and_loader():
 def optimizer_and_scheduler(model):
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     optimizer = getattr(torch.optim, SETTINGS.get("optimizer", "AdamW"))(trained, lr=1e-3)
+    if "weight_decay" in SETTINGS:
+        optimizer.param_groups[0]["weight_decay"] = SETTINGS["weight_decay"]
     warm_up = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: min(1, step / 50))
     return optimizer, warm_up
 

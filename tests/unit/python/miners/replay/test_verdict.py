@@ -120,22 +120,43 @@ def test_marks_follow_the_own_runs(like, unlike, marks):
 )
 def test_an_update_must_roughly_follow_from_its_gradients(factor, noise, fits):
     replayed, other = np.random.default_rng(0).normal(size=(2, sketches.PERIOD))
-    found = Comparison(1.0, verdict.fit(factor * replayed + noise * other, replayed))
+    found = Comparison(1.0, verdict.fit(factor * replayed + noise * other, replayed, 0 * other))
     assert found.reaches(OwnRuns().mark(True, STEPS)) == fits
 
 
 @pytest.mark.parametrize("codec", ["int4", "sparse"])
+@pytest.mark.parametrize("weight_decay", [0, 0.3])
 @pytest.mark.parametrize("is_newcomer", [False, True])
-def test_an_update_fits_although_the_optimizers_scale_rare_rows_differently(codec, is_newcomer):
-    """A newcomer hardly moves the output rows of rare tokens, which may be most of a model."""
+def test_an_update_fits_although_one_optimizer_damps_the_rare_rows(
+    codec, weight_decay, is_newcomer
+):
+    """A newcomer hardly moves the output rows of rare tokens, which may be most of a model. Their
+    gradients have pushed them one way for long, so weight decay pulls them the other way."""
     gradient, momentum = np.random.default_rng(0).normal(size=(2, 1 << 16)).astype(np.float32)
-    damped = np.where(np.arange(len(gradient)) < 0.9 * len(gradient), np.float32(0.01), 1)
-    update = (gradient + momentum / 2) * (damped if is_newcomer else 1)
-    replayed = gradient * (1 if is_newcomer else damped)
+    is_rare = np.arange(len(gradient)) < 0.95 * len(gradient)
+    damped = np.where(is_rare, np.float32(0.01), 1)
+    decay = -weight_decay * np.sign(gradient) * is_rare
+    update = (gradient + momentum / 3) * (damped if is_newcomer else 1) + decay
+    replayed = gradient * (1 if is_newcomer else damped) + decay
     assert np.corrcoef(update, replayed)[0, 1] < 0.35
     coding = Coding(len(update), np.float32, codec)
     decoded = np.concatenate([coding.decode(*part) for part in enumerate(coding.split(update))])
-    assert verdict.fit(decoded, replayed) > 0.9
+    assert verdict.fit(decoded, replayed, decay) > 0.9
+
+
+@pytest.mark.parametrize("harm", ["shrinks", "flips", "drifts"])
+def test_weight_decay_excuses_no_more_than_its_own_size(harm):
+    gradient, weights, drift = np.random.default_rng(0).normal(size=(3, 1 << 16))
+    decay = -0.1 * weights
+    replayed = gradient + decay
+    update = {"shrinks": -weights, "flips": -replayed, "drifts": replayed + 2 * drift}[harm]
+    assert verdict.fit(update, replayed, decay) < OwnRuns().mark(True, STEPS).fit
+
+
+def test_the_decay_is_that_of_the_fastest_group():
+    rates = [[("lr", [0.5]), ("weight_decay", [0.25])], [("lr", [2.0])], [("lr", [])]]
+    assert repeatable.decay_per_step(rates) == 0.125
+    assert repeatable.decay_per_step([]) == 0
 
 
 def test_the_positions_of_a_large_model_follow_the_seed_and_may_miss_its_few_moved_rows():
@@ -143,8 +164,8 @@ def test_the_positions_of_a_large_model_follow_the_seed_and_may_miss_its_few_mov
     assert np.array_equal(first, again) and not np.array_equal(first, other)
     assert first[0] < 10**6 and first[-1] > 10**10 - 10**6
     unmoved = np.zeros(len(first))
-    assert verdict.fit(unmoved, (first < 10**6).astype(float)) == 1
-    assert verdict.fit(unmoved, (first < 10**8).astype(float)) == -1
+    assert verdict.fit(unmoved, (first < 10**6).astype(float), unmoved) == 1
+    assert verdict.fit(unmoved, (first < 10**8).astype(float), unmoved) == -1
 
 
 def test_a_replay_takes_steps_of_the_miners_size_whatever_it_reports():
