@@ -68,8 +68,10 @@ class Demo(InvitedJob):
         (self.project / "data").mkdir(parents=True)
         shutil.copy(ROOT / "examples/train_open.py", self.project)
         library = sorted(pathlib.Path(sysconfig.get_path("stdlib")).glob("*.py"))
+        # Halfway through an epoch, the job reads to the end of torch's sampler, which then draws a
+        # second permutation. With twice the text, the flood's check of the memory ends before that.
         for path in library:
-            shutil.copy(path, self.project / "data" / f"{path.stem}.txt")
+            (self.project / "data" / f"{path.stem}.txt").write_bytes(2 * path.read_bytes())
         people = ("anna", "ben", "mallory", "mallory2")
         self.hotkeys = {name: make_wallet(folder / "wallets", name) for name in people}
 
