@@ -10,9 +10,7 @@ from typing import Any
 
 import torch
 
-from papilio._diloco.model.repeatable import SECOND_MOMENTS, moments_of
-
-_PRIOR_STEPS = 8  # for which the mean counts
+from papilio._diloco.model.repeatable import PRIOR_STEPS, SECOND_MOMENTS, moments_of
 
 
 class SecondMomentPrior:
@@ -44,4 +42,4 @@ class SecondMomentPrior:
             return  # a fused optimizer creates its state even if a GradScaler skips the step
         self._fresh.remove(optimizer)
         for local in found:
-            local.add_(local.mean(), alpha=_PRIOR_STEPS)
+            local.add_(local.mean(), alpha=PRIOR_STEPS)

@@ -15,6 +15,8 @@ _SCHEDULED = ("lr", "momentum", "betas", "weight_decay")
 _FIRST_RATE = 0.1  # of the full learning rate, where a warm-up begins at 0
 _MOMENTA = ("exp_avg", "momentum_buffer")
 SECOND_MOMENTS = ("exp_avg_sq", "square_avg")
+PRIOR_STEPS = 8  # for which a newcomer adds the mean of its second moments to them
+YOUNG_STEPS = 64  # of an optimizer
 _MOST_CHANGE = 10.0  # of the logarithm of the second moments, for a replay
 _MOST_STEPS = 1 << 20  # after which an optimizer's bias correction is 1
 
@@ -77,12 +79,24 @@ def history_of(optimizers: list) -> tuple[int, float]:
     return steps, sum(levels) / len(levels) if levels else 0.0
 
 
+def _prior_after(steps: int, optimizer: torch.optim.Optimizer) -> float:
+    """What is left of a newcomer's addition, relative to the moments of its gradients."""
+    group = optimizer.param_groups[0]
+    beta, *_ = _numbers(group.get("betas"))[1:] or _numbers(group.get("alpha")) or [0.0]
+    if not 0 < beta < 1:
+        return 0.0
+    return PRIOR_STEPS * beta ** (steps - 1) * (1 - beta) / (1 - beta**steps)
+
+
 def imitate(optimizers: list, history: tuple[int, float]) -> None:
     """Makes the steps as large as those of a miner with that history, and removes the momentum."""
     scale_momentum(optimizers, 0)
     steps, level = history
     if steps <= 0:
         return
+    for optimizer in optimizers:
+        for moments in moments_of([optimizer], SECOND_MOMENTS):
+            moments.add_(moments.mean(), alpha=_prior_after(steps, optimizer))
     change = min(max(level - history_of(optimizers)[1], -_MOST_CHANGE), _MOST_CHANGE)
     for moments in moments_of(optimizers, SECOND_MOMENTS):
         moments.mul_(math.exp(change))

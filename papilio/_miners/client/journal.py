@@ -33,8 +33,11 @@ class Journal:
         optimizers = self._replica.optimizers
         self.items = []
         self._sketches.clear()
-        repeatable.scale_momentum(optimizers, self._kept_momentum)
-        self._recipe = self._recipe._replace(history=repeatable.history_of(optimizers))
+        history = repeatable.history_of(optimizers)
+        # The first steps of a training magnify any difference from the replay.
+        is_young = 0 <= history[0] < repeatable.YOUNG_STEPS
+        repeatable.scale_momentum(optimizers, 0 if is_young else self._kept_momentum)
+        self._recipe = self._recipe._replace(history=history)
 
     def on_gradients(self, optimizer: Any) -> None:
         self._sketches.record(self._handoff.steps, parameters_of(optimizer))
