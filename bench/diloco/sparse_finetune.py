@@ -16,7 +16,7 @@ from torch.nn.utils import parameters_to_vector
 
 from bench.diloco.uploads import received
 from examples import finetune_diloco as example
-from papilio._diloco.model import repeatable
+from papilio._diloco.model import moments
 from papilio._diloco.model.weights import OuterWeights
 from papilio._diloco.records import Rule, Totals
 from papilio._diloco.rounds.means import Means
@@ -42,7 +42,7 @@ def train(rule: Rule, miners: int, rounds: int) -> tuple[float, float]:
         weights.buffer.zero_()
         for optimizer in optimizers:
             weights.reset(trains=True)
-            repeatable.scale_momentum([optimizer], repeatable.kept_momentum())
+            moments.scale_momentum([optimizer], moments.kept_momentum(moments.YOUNG_STEPS))
             optimizer.param_groups[0]["lr"] = RATE * (1 - totals.rounds / rounds)
             for _ in range(rule.every):
                 batch = samples[torch.randperm(len(samples))[: example.BATCH]]

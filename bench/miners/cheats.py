@@ -3,7 +3,8 @@
 One process plays a validator and a miner, with the job's sketches, marks, limits and codecs. Every
 cheat clears its momentum, as a replay does, and keeps the dropout masks of the tokens that it uses.
 The exit status is 1 if a cheat earns more than 1.2 times an honest miner's pay, or if honest work
-fails. Miners that report another kind of device are only listed.
+fails. Honest miners keep the momentum of an old optimizer, which suits them least. Miners that
+report another kind of device are only listed.
 """
 
 import argparse
@@ -24,7 +25,7 @@ from transformers import GPT2Config, GPT2LMHeadModel
 
 from bench.diloco.uploads import received
 from examples import finetune_diloco as example
-from papilio._diloco.model import repeatable
+from papilio._diloco.model import moments
 from papilio._diloco.model.coding import Coding
 from papilio._diloco.model.newcomers import SecondMomentPrior
 from papilio._miners.replay import sketches, verdict
@@ -143,15 +144,15 @@ class Trainer:
         momentum: float | None = None,
         cheat: Cheat = Cheat(),  # noqa: B008 - it is immutable
         device: int = 0,
-        history: tuple[int, float] | None = None,
+        history: moments.History | None = None,
     ) -> Run:
         """A replay imitates a ``history``. Each kind of ``device`` draws its own numbers."""
         optimizer = self.optimizer_with(state)
         SecondMomentPrior([optimizer], lambda: momentum != 1)  # only a founder has none
-        usual = repeatable.kept_momentum(len(batches[0]) / self.setup.batch)
-        repeatable.scale_momentum([optimizer], usual if momentum is None else momentum)
+        usual = moments.kept_momentum(moments.YOUNG_STEPS, len(batches[0]) / self.setup.batch)
+        moments.scale_momentum([optimizer], usual if momentum is None else momentum)
         if history:
-            repeatable.imitate([optimizer], history)
+            moments.imitate([optimizer], self.parameters, history)
         parts = start.split([parameter.numel() for parameter in self.parameters])
         for parameter, values in zip(self.parameters, parts, strict=True):
             parameter.detach().copy_(values.view_as(parameter))
@@ -232,7 +233,9 @@ class Search:
         if size > 1:  # its second moments are those of larger steps
             state = trainer.train(self._start, None, trainer.draw(size, steps)).optimizer
         batches = trainer.draw(size, steps)
-        history = repeatable.history_of([trainer.optimizer_with(state)])
+        optimizers = [trainer.optimizer_with(state)]
+        levels = moments.levels_of(moments.totals_of(optimizers, trainer.parameters))
+        history = (moments.steps_of(optimizers), levels)
         replay = trainer.train(self._seen, self._validator, batches, history=history)
         found: dict[Cheat, verdict.Comparison] = {}
         for device, (miners, mark) in enumerate(marks.items()):

@@ -29,13 +29,16 @@ def test_format_1_opens_and_an_older_checkpoint_deals_its_data_only_once(spool, 
     assert all(file.is_intact() for file in segment.evidence.files)
 
 
-@pytest.mark.parametrize("sample", ["format-2", "format-3"])
-def test_later_formats_open_with_their_sketches(sample, tmp_path):
+@pytest.mark.parametrize(
+    ("sample", "levels"),
+    [("format-2", [-12.5]), ("format-3", [-12.5]), ("format-4", [-12.5, -9.0])],
+)
+def test_later_formats_open_with_their_sketches(sample, levels, tmp_path):
     folder = shutil.copytree(SAMPLE.with_name(sample), tmp_path / "evidence")
     spool = Spool(Coding(4, np.float32, "raw"), folder)
     (segment,) = evidence.load(spool, Context("the job", "a run", 9))
     recipe = segment.evidence.task.recipe
-    assert (recipe.items, recipe.history, recipe.generator) == ([[4] * 8], (30, -12.5), 7)
+    assert (recipe.items, recipe.history, recipe.generator) == ([[4] * 8], (30, levels), 7)
     assert len(segment.evidence.sketches) == 1 and segment.samples == 64
     assert all(file.is_intact() for file in segment.evidence.files)
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from papilio._diloco.model.repeatable import PRIOR_STEPS, SECOND_MOMENTS, moments_of
+from papilio._diloco.model.moments import PRIOR_STEPS, SECOND_MOMENTS, moments_of
 
 
 class SecondMomentPrior:

@@ -1,24 +1,16 @@
 """Makes a miner's steps depend only on what its validators know, so that they can replay them."""
 
 import math
-from collections.abc import Iterator
 from typing import Any
 
 import torch
 
 from papilio._diloco.model.parking import Parking, restored
 from papilio._diloco.model.replica import OuterReplica
-from papilio._state import dtensors
 from papilio._state.snapshot import unpack
 
 _SCHEDULED = ("lr", "momentum", "betas", "weight_decay")
 _FIRST_RATE = 0.1  # of the full learning rate, where a warm-up begins at 0
-_MOMENTA = ("exp_avg", "momentum_buffer")
-SECOND_MOMENTS = ("exp_avg_sq", "square_avg")
-PRIOR_STEPS = 8  # for which a newcomer adds the mean of its second moments to them
-YOUNG_STEPS = 64  # of an optimizer
-_MOST_CHANGE = 10.0  # of the logarithm of the second moments, for a replay
-_MOST_STEPS = 1 << 20  # after which an optimizer's bias correction is 1
 
 Rates = list[list[tuple[str, list[float]]]]  # the scheduled values of each parameter group
 
@@ -36,73 +28,10 @@ def _counters(group: dict) -> dict:
     }
 
 
-def _states(optimizers: list) -> list[dict]:
-    found = (state for optimizer in optimizers for state in optimizer.state.values())
-    return [state for state in found if isinstance(state, dict)]
-
-
-def moments_of(optimizers: list, keys: tuple[str, ...]) -> Iterator[torch.Tensor]:
-    """Yields this rank's parts of these entries of the states, unless they are quantized."""
-    for moments in (state.get(key) for state in _states(optimizers) for key in keys):
-        local: Any = dtensors.local(moments) if torch.is_tensor(moments) else None
-        if type(local) is torch.Tensor and local.is_floating_point():
-            yield local
-
-
-def kept_momentum(step_size: float = 1.0) -> float:
-    """The share with which a miner begins an update. Its step is relative to a validator's.
-
-    A replay cannot know the momentum, but miners would train measurably worse without any. Larger
-    steps have less noise, so the same difference in the weights changes their gradients more.
-    """
-    return 0.5 / math.sqrt(max(step_size, 1))
-
-
 def decay_per_step(rates: Rates) -> float:
     """The largest share of a weight that decoupled weight decay removes in a step."""
     factors = ([*group.get("lr", ()), *group.get("weight_decay", ())] for group in map(dict, rates))
     return max((math.prod(pair) for pair in factors if len(pair) == 2), default=0.0)
-
-
-def scale_momentum(optimizers: list, factor: float) -> None:
-    for momentum in moments_of(optimizers, _MOMENTA):
-        momentum.mul_(factor)
-
-
-def history_of(optimizers: list) -> tuple[int, float]:
-    """Returns the steps so far and the mean logarithm of the second moments, which together decide
-    how far a step moves. The steps are 0 for a new state, and -1 if it does not count them."""
-    states = _states(optimizers)
-    steps = next((int(state["step"]) for state in states if "step" in state), -bool(states))
-    means = [moments.mean().cpu() for moments in moments_of(optimizers, SECOND_MOMENTS)]
-    levels = [math.log(mean) for mean in map(float, means) if 0 < mean < math.inf]
-    return steps, sum(levels) / len(levels) if levels else 0.0
-
-
-def _prior_after(steps: int, optimizer: torch.optim.Optimizer) -> float:
-    """What is left of a newcomer's addition, relative to the moments of its gradients."""
-    group = optimizer.param_groups[0]
-    beta, *_ = _numbers(group.get("betas"))[1:] or _numbers(group.get("alpha")) or [0.0]
-    if not 0 < beta < 1:
-        return 0.0
-    return PRIOR_STEPS * beta ** (steps - 1) * (1 - beta) / (1 - beta**steps)
-
-
-def imitate(optimizers: list, history: tuple[int, float]) -> None:
-    """Makes the steps as large as those of a miner with that history, and removes the momentum."""
-    scale_momentum(optimizers, 0)
-    steps, level = history
-    if steps <= 0:
-        return
-    for optimizer in optimizers:
-        for moments in moments_of([optimizer], SECOND_MOMENTS):
-            moments.add_(moments.mean(), alpha=_prior_after(steps, optimizer))
-    change = min(max(level - history_of(optimizers)[1], -_MOST_CHANGE), _MOST_CHANGE)
-    for moments in moments_of(optimizers, SECOND_MOMENTS):
-        moments.mul_(math.exp(change))
-    for state in _states(optimizers):
-        if "step" in state:
-            state["step"] += min(steps, _MOST_STEPS) - state["step"]
 
 
 class OptimizerStates:

@@ -1,9 +1,11 @@
 """The ranks that train one model together, with DDP or divided. They take decisions together."""
 
+import base64
 import contextlib
 import zlib
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch.distributed as dist
 
 from papilio._backend.group.group import Group
@@ -69,6 +71,13 @@ class ShardedHost:
         index = self._link.ranks.index(self._membership.rank)
         return index, self._link.gather("the end of a step", text)
 
+    def add_up(self, table: np.ndarray) -> np.ndarray:
+        """A collective. Returns the sum of the ranks' tables for their parts of the model."""
+        _, texts = self.share(base64.b64encode(table.tobytes()).decode())
+        parts = [np.frombuffer(base64.b64decode(text), table.dtype) for text in texts]
+        with np.errstate(all="ignore"):
+            return np.sum(parts, 0).reshape(table.shape)
+
     def must_leave(self, is_outside: bool) -> bool:
         return self.any(is_outside)
 
@@ -127,6 +136,10 @@ class Host:
             return 0, [text]
         rows = self._group.gather_bytes(text.encode()).everyone
         return list(rows).index(self._group.rank), [one.decode() for one in rows.values()]
+
+    def add_up(self, table: np.ndarray) -> np.ndarray:
+        """Each rank has the whole model."""
+        return table
 
     def must_leave(self, is_outside: bool) -> bool:
         return is_outside

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from papilio._diloco.model import repeatable
+from papilio._diloco.model import moments
 from papilio._diloco.rounds.dealer import batch_size_of
 from papilio._diloco.rounds.handoff import Handoff
 from papilio._diloco.rounds.host import Host, ShardedHost
@@ -23,7 +23,7 @@ class Journal:
         self.items: list[int] = []  # of each step
         self._replica = training.replica
         self._handoff = handoff
-        self._kept_momentum = repeatable.kept_momentum(step_size)
+        self._step_size = step_size
         self._sketches = Sketches(training.replica.weights.parameters)
         self._recipe = Recipe(batch=batch_size_of(order), generator=generator_id(training.job))
         self.begin()
@@ -33,20 +33,20 @@ class Journal:
         optimizers = self._replica.optimizers
         self.items = []
         self._sketches.clear()
-        history = repeatable.history_of(optimizers)
-        # The first steps of a training magnify any difference from the replay.
-        is_young = 0 <= history[0] < repeatable.YOUNG_STEPS
-        repeatable.scale_momentum(optimizers, 0 if is_young else self._kept_momentum)
-        self._recipe = self._recipe._replace(history=history)
+        self._steps_before = moments.steps_of(optimizers)
+        self._totals = moments.totals_of(optimizers, self._replica.weights.parameters)
+        kept = moments.kept_momentum(self._steps_before, self._step_size)
+        moments.scale_momentum(optimizers, kept)
 
     def on_gradients(self, optimizer: Any) -> None:
         self._sketches.record(self._handoff.steps, parameters_of(optimizer))
 
     def finish(self, host: Host | ShardedHost) -> tuple[Recipe, bytes]:
         """A collective of the host. Returns the sketches too, and begins the next update."""
-        share = host.share if self._replica.is_sharded else None
-        sketches = self._sketches.take(self._handoff.steps, share).tobytes()
+        sketches = self._sketches.take(self._handoff.steps, host.add_up).tobytes()
+        history = (self._steps_before, moments.levels_of(host.add_up(self._totals)))
         _, rows = host.share(" ".join(map(str, self.items)))
-        recipe = self._recipe._replace(items=[list(map(int, row.split())) for row in rows])
+        items = [list(map(int, row.split())) for row in rows]
+        recipe = self._recipe._replace(items=items, history=history)
         self.begin()
         return recipe, sketches

@@ -13,7 +13,7 @@ from papilio._miners.replay.spool import Spool, Stored
 from papilio._miners.rules import messages
 from papilio._miners.rules.audits import Segment
 
-FORMAT = 3
+FORMAT = 4
 _INDEX = "segments.json"
 
 
@@ -75,19 +75,22 @@ def load(spool: Spool, context: Context) -> list[Segment]:
     def file_of(name: str, checksum: int) -> Stored:
         """Before format 3, the checksum was zlib's."""
         file = Stored(spool, os.path.basename(name), checksum)
-        if index["format"] < FORMAT and file.checksum_now(zlib.crc32) == checksum:
+        if index["format"] < 3 and file.checksum_now(zlib.crc32) == checksum:
             file.checksum = file.checksum_now(_native.keys().crc32c) or 0
         return file
 
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
         index = json.loads((spool.folder / _INDEX).read_bytes())
-        if index["format"] not in (1, 2, FORMAT) or index["fingerprint"] != context.fingerprint:
+        if index["format"] not in (1, 2, 3, FORMAT) or index["fingerprint"] != context.fingerprint:
             return []
         segments = [Segment(**fields) for fields in index["segments"]]
         for segment in segments:
             task, samples, update, *lists = segment.evidence
             if index["format"] == 1:
                 task[5] = _recipe_of_format_1(task, context.unit)
+            if index["format"] < 4:  # it has one level for all tensors
+                history = task[5][5]
+                history[1] = [history[1]]
             files = ([file_of(*entry) for entry in entries] for entries in lists)
             segment.evidence = Evidence(
                 messages.read(Task, task), samples, file_of(*update), *files

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from papilio._diloco.model import repeatable
+from papilio._diloco.model import moments, repeatable
 from papilio._diloco.model.coding import Coding
 from papilio._diloco.model.repeatable import Rates
 from papilio._diloco.rounds.host import Host, ShardedHost
@@ -147,7 +147,7 @@ class Replay:
 
     def _warm_up(self, spare: Data) -> Batches:
         """A new optimizer first learns its moments."""
-        steps, _ = repeatable.history_of(self._replica.optimizers)
+        steps = moments.steps_of(self._replica.optimizers)
         if self._host.any(0 <= steps < len(spare.sizes) / 2):
             yield from self._train(spare)
 
@@ -159,7 +159,9 @@ class Replay:
             self._training.repeatable.reset_optimizers()
         else:
             yield from self._warm_up(spare)
-            repeatable.imitate(self._replica.optimizers, task.recipe.history)
+            parameters = self._replica.weights.parameters
+            optimizers = self._replica.optimizers
+            moments.imitate(optimizers, parameters, task.recipe.history, self._host.add_up)
         previous = [] if task.trial else list(self._bounded_previous())
         merges = zip(task.recipe.merges, task.starts, strict=False)
         later = [(step, address) for (step, _), address in merges][1:]
@@ -174,14 +176,15 @@ class Replay:
             self.own.restore()  # moments from the same batches would lower the agreement
             if not self._task.trial:
                 yield from self._warm_up(spare)
-            repeatable.scale_momentum(self._replica.optimizers, momentum)
+            moments.scale_momentum(self._replica.optimizers, momentum)
             return (yield from self._train(data, factor=factor, salt=salt))
 
         self._training.prior.is_suspended = False
+        kept = moments.kept_momentum(moments.YOUNG_STEPS)
         replayed = yield from run(0)
-        like = unlike = yield from run(repeatable.kept_momentum(), _NUDGE)
+        like = unlike = yield from run(kept, _NUDGE)
         if self._host.any(replayed.is_random):
-            unlike = yield from run(repeatable.kept_momentum(), _NUDGE, 1 + self._task.seed)
+            unlike = yield from run(kept, _NUDGE, 1 + self._task.seed)
         return replayed, like, unlike
 
     def _train(
@@ -232,9 +235,9 @@ class Replay:
                     start = [Term(weights, later.pop(0)[1])]
                     stored_weights.write(replica, [*start, *undone], adds=True)
                     origin += stored_weights.parameters_at(replica, self.positions) - before
-        share = self._host.share if replica.is_sharded else None
+        found = sketches.take(len(data.sizes), self._host.add_up)
         update = stored_weights.parameters_at(replica, self.positions) - origin
-        return Result(sketches.take(len(data.sizes), share), update, decay, items, is_random)
+        return Result(found, update, decay, items, is_random)
 
     def _complete_step(self, steps: _Steps, data: Data) -> Batches:
         for _ in range(_MOST_PLACEHOLDERS):

@@ -1,6 +1,5 @@
 """Reduces the gradient of each step to a few random projections, by which audits compare them."""
 
-import base64
 import functools
 from collections.abc import Callable, Sequence
 
@@ -14,6 +13,8 @@ PERIOD = 1021  # a prime, so that the signs do not repeat with the rows of a mat
 _VALUES = 4096  # of all tensors together, within the following limits for each one
 _WIDTHS = (8, 128)
 _ROWS = 1 << 16  # that are summed at once
+
+AddUp = Callable[[np.ndarray], np.ndarray]  # over the ranks that divide a model
 
 
 @functools.cache
@@ -84,21 +85,14 @@ class Sketches:
     def clear(self) -> None:
         self._found = []
 
-    def take(
-        self, steps: int, share: Callable[[str], tuple[int, list[str]]] | None = None
-    ) -> np.ndarray:
-        """Returns ``SKETCH_BYTES`` for each step. The ranks of a divided model ``share``."""
+    def take(self, steps: int, add_up: AddUp = np.asarray) -> np.ndarray:
+        """Returns ``SKETCH_BYTES`` for each step."""
         table = np.zeros((steps, len(self._shapes), self._width), np.float32)
         for step, indices, values in self._found:
             if step < steps:
                 table[step, indices] = values.cpu().numpy()
         self.clear()
-        if share:
-            _, texts = share(base64.b64encode(table.tobytes()).decode())
-            parts = [np.frombuffer(base64.b64decode(text), np.float32) for text in texts]
-            with np.errstate(all="ignore"):
-                table = np.sum(parts, 0).reshape(table.shape)
-        return _condense(table, self._shapes)
+        return _condense(add_up(table), self._shapes)
 
 
 def _normalized(table: np.ndarray, axes: tuple[int, ...]) -> np.ndarray:

@@ -13,5 +13,5 @@ class Recipe(NamedTuple):
     training: bool = True  # the model's mode
     batch: int = 0  # the size of its batches; 0 stands for the validator's
     items: list[list[int]] = []  # of each step, by rank
-    history: tuple[int, float] = (-1, 0.0)  # of its optimizer; see repeatable.history_of()
+    history: tuple[int, list[float]] = (-1, [])  # of its optimizer; see moments.History
     generator: int = 0  # equal on machines that draw the same numbers from a seed

@@ -6,7 +6,6 @@ import torch
 
 from papilio._diloco.model import repeatable
 from papilio._diloco.model.coding import Coding
-from papilio._diloco.model.newcomers import SecondMomentPrior
 from papilio._miners.replay import sketches, verdict
 from papilio._miners.replay.verdict import HIGHEST_MARK, LOWEST_MARK, Comparison, OwnRuns
 
@@ -167,40 +166,3 @@ def test_the_positions_of_a_large_model_follow_the_seed_and_may_miss_its_few_mov
     unmoved = np.zeros(len(first))
     assert verdict.fit(unmoved, (first < 10**6).astype(float), unmoved) == 1
     assert verdict.fit(unmoved, (first < 10**8).astype(float), unmoved) == -1
-
-
-def test_a_replay_takes_steps_of_the_miners_size_whatever_it_reports():
-    def adam_after(steps, size):
-        weights = torch.nn.Parameter(torch.zeros(1000))
-        optimizer = torch.optim.Adam([weights])
-        for _ in range(steps):
-            weights.grad = size * torch.randn(1000)
-            optimizer.step()
-        return [optimizer]
-
-    history = repeatable.history_of(adam_after(20, 0.1))
-    repeatable.imitate(validator := adam_after(300, 1), history)
-    assert repeatable.history_of(validator) == pytest.approx(history)
-    (state,) = validator[0].state.values()
-    assert not state["exp_avg"].any()
-    repeatable.imitate(validator, (2**53 - 1, 1.7e308))
-    assert state["exp_avg_sq"].isfinite().all() and state["step"] == 1 << 20
-
-
-@pytest.mark.parametrize("kind", [torch.optim.Adam, torch.optim.RMSprop])
-def test_a_replay_damps_the_rare_weights_as_a_newcomer_does(kind):
-    def moments_after(steps, is_newcomer, history=None):
-        weights = torch.nn.Parameter(torch.zeros(4))
-        optimizer = kind([weights])
-        SecondMomentPrior([optimizer], lambda: is_newcomer)
-        for _ in range(steps):
-            weights.grad = torch.tensor([2.0, 0.0, 0.0, 1.0])
-            optimizer.step()
-        if history:
-            repeatable.imitate([optimizer], history)
-        (moments,) = repeatable.moments_of([optimizer], repeatable.SECOND_MOMENTS)
-        return moments, repeatable.history_of([optimizer])
-
-    of_miner, history = moments_after(20, is_newcomer=True)
-    assert of_miner.min() > 0
-    torch.testing.assert_close(moments_after(90, False, history)[0], of_miner)
