@@ -26,7 +26,7 @@ class Parser(argparse.ArgumentParser):
         super().__init__(**settings)
 
     def error(self, message: str) -> NoReturn:
-        self.print_usage(sys.stderr)
+        print(f"usage: see `{self.prog} --help`", file=sys.stderr)  # the full one hides the error
         self.exit(EXIT_USAGE, f"{self.prog}: error: {message}\n")
 
 

@@ -166,9 +166,9 @@ class Exchange(threading.Thread):
             home = lease.setbacks[-1]
             theirs = self._link.client.setups.get(home, {})
             found = machine.differences(machine.describe(self._job), theirs)
-            hint = (
-                f"It differs from that rank in {found}" if found else "Compare their data and code"
-            )
+            hint = "Check that this machine has the same data files and packages as that rank"
+            if found:
+                hint = f"It differs from that rank in {found}"
             say(
                 f"waits until round {lease.next_trial} for its next trial, because rank {home} "
                 f"has not accepted its work. {hint}"
