@@ -111,7 +111,9 @@ def _flaw(registry: Registry, delivery: Delivery, limits: Limits, usual_cosine: 
         return seats.OPPOSED
     free = spans.length(spans.below(registry.shares.free, limits.end))
     runs_out = limits.stops or free <= (1 if registry.position.shards else registry.most_steps)
-    if delivery.steps < LEAST_STEPS and not runs_out:
+    # An update without steps is never audited, so it must not use up any data.
+    has_data = any(part.spans or part.places for part in delivery.parts)
+    if delivery.steps < (int(has_data) if runs_out else LEAST_STEPS):
         return seats.SHORT
     size = sum(part.samples for part in delivery.parts) / limits.step_size / registry.ranks
     return seats.OVERSIZED * workload.is_too_large(delivery.steps, size, registry.most_steps)

@@ -215,6 +215,15 @@ def test_an_update_may_be_short_only_at_the_end_and_never_too_large(steps, units
     assert refused.get(1000) == why
 
 
+@pytest.mark.parametrize("ending", [{"end": 100}, {"stops": True}])
+def test_an_update_without_steps_uses_up_no_data_even_at_the_end(ending):
+    registry = registry_with(1000)
+    rows = {0: [delivery(part_of(registry, 1000, 7), 0)]}
+    updates, refused = admission.admit(registry, rows, LIMITS._replace(**ending))
+    assert not updates and refused == {1000: seats.SHORT}
+    assert [start for start, _ in registry.shares.free] == [0]
+
+
 def test_a_convicted_miners_data_at_another_home_is_dealt_again():
     audits = Audits(80, random.Random(0))
     audits.add(Update(0, 1, delivery([Part(1000, 0, 32, [(8, 16)], [])]), 32, []), None, 1)
