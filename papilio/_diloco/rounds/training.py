@@ -61,6 +61,7 @@ class DiLoCoTraining:
         self.on_gradients: Callable[[Any], None] = lambda optimizer: None
         self.fit_batches: Callable[[Order], None] = lambda order: None
         self.is_updating = False  # from the last optimizer's attempt until its step has ended
+        self.is_replaying = False
         self.validator_ranks = 1  # of the largest validator
         self.step_items = 1  # of this rank's largest step with the current loader
         self.patience: float = job.group.option("patience")
@@ -93,8 +94,8 @@ class DiLoCoTraining:
         self.prior = SecondMomentPrior(replica.optimizers, self._needs_prior)
 
     def _needs_prior(self) -> bool:
-        """A miner and its replay must decide alike."""
-        is_audited = self.job.settings.audit and (self.job.is_miner or not self.loop.counts)
+        """A miner and its replay must decide alike, and so must all ranks of a member."""
+        is_audited = self.is_replaying or (self.job.settings.audit and self.job.is_miner)
         return bool(is_audited or self.replica.samples)
 
     @staticmethod

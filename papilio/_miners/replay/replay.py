@@ -97,6 +97,7 @@ class _Steps:
     def hooked(self, training: DiLoCoTraining, rates: Rates) -> Iterator[None]:
         before = (training.skips, training.gradients.on_backward_end)
         training.skips = self.skips
+        training.is_replaying = True
         training.repeatable.hold_rates(rates)
         # The script should clip the sum, as the miner has. With several ranks or optimizers, the
         # gradients at the end of a backward pass need not be those of the step.
@@ -106,6 +107,7 @@ class _Steps:
             yield
         finally:
             training.skips, training.gradients.on_backward_end = before
+            training.is_replaying = False
             training.repeatable.hold_rates([])
 
     def _on_backward_end(self) -> None:

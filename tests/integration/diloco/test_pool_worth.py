@@ -7,6 +7,7 @@ import torch
 from cluster import Cluster
 from diloco_scripts import HEAD, with_restarts
 
+import papilio
 from papilio._diloco.model.newcomers import SecondMomentPrior
 from papilio._diloco.records import Rule
 from papilio._diloco.rounds.pace import Pace
@@ -67,6 +68,30 @@ def test_the_prior_applies_once_and_outlasts_an_overflow(fused):
         scaler.step(optimizer)
         scaler.update()
     assert optimizer.state[weights]["exp_avg_sq"].tolist() == [5, 2, 2, 2]
+
+
+def train_on_a_single_batch():
+    torch.manual_seed(0)
+    model = torch.nn.Linear(4, 1, bias=False)
+    ddp = torch.nn.parallel.DistributedDataParallel(model, process_group=papilio.host_group())
+    optimizer = torch.optim.Adam(model.parameters())
+    job = papilio.DiLoCo(ddp, optimizer, audit=True)
+    steps = []
+    for batch in job.batches(torch.utils.data.DataLoader(torch.ones(2, 4), batch_size=2)):
+        ddp(batch).sum().backward()
+        optimizer.step()
+        plain = (1e-3 * model.weight.grad**2).flatten().tolist()
+        found = optimizer.state[model.weight]["exp_avg_sq"].flatten().tolist()
+        steps.append({"counts": job.counts, "is_plain": found == pytest.approx(plain)})
+        optimizer.zero_grad()
+    return steps[0]
+
+
+def test_a_rank_without_a_first_batch_keeps_the_optimizer_of_its_host():
+    with Cluster(2, environment={"LOCAL_WORLD_SIZE": "2"}) as ranks:
+        first_steps = ranks.apply(train_on_a_single_batch)
+    assert sorted(step["counts"] for step in first_steps) == [False, True]
+    assert all(step["is_plain"] for step in first_steps), first_steps
 
 
 @pytest.mark.parametrize(("where", "share", "warnings"), [("0", 0, 1), ("rank", 1, 0)])
