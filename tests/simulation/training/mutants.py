@@ -72,8 +72,8 @@ PAY_MUTANTS = {
     ),
     "stop() finishes the open audits": (
         "_diloco.rounds.loops:DiLoCoLoops._finish_audits", "not member.host.any(self._dealt)",
-        "False", "unpaid at the end",
-        lambda plan: plan.ending == Ending.STOP,
+        "False", "paid unaudited",
+        lambda plan: plan.ending == Ending.STOP and not plan.faults,
     ),
     "the end of the script pays": (
         "_diloco.rounds.member:Member.exit", "self.role.miners.pay_rest()", "pass",

@@ -9,6 +9,8 @@ Each honest sample that has entered an average must be paid exactly once, with t
   with ``break``. Its samples must stay pending.
 - Once a validator with wrong replays has failed a miner's audit, that miner's samples may be
   recorded as failed. They must still be recorded and decided.
+
+A job without faults and without ``break`` must audit all work, and pay none at a miner's record.
 """
 
 import collections
@@ -115,6 +117,10 @@ class Oracle:
                 account = read_ledger(process.disk.ledger)[member]
                 world.counts["departures with pay"] += bool(account["verified"])
                 self._check_pay(member, account, process.marks(), "ten rounds after it has left")
+
+    def on_unaudited_pay(self, samples):
+        may_skip_audits = self._plan.faults or not self._can_audit_all()
+        self._require(may_skip_audits or not samples, "%s samples are paid unaudited", samples)
 
     def on_departure(self, member):
         if not self._plan.miner(member).lies:
