@@ -20,6 +20,10 @@ _UCX_AT_LOAD = {
     "UCX_WARN_UNUSED_ENV_VARS": "n",
 }
 _OWN_PREFIX = "PAPILIO_"
+_REINSTALL = (
+    "reinstall Papilio with `pip install --force-reinstall --no-deps --no-cache-dir` and its wheel "
+    "or source. If Python has imported it from a checkout, leave that folder or run `make build`"
+)
 
 
 @contextlib.contextmanager
@@ -92,10 +96,7 @@ def keys() -> ModuleType:
     try:
         from papilio import _keys
     except ImportError as error:
-        raise ImportError(
-            f"papilio's extension does not load ({error}); build it with `make build` or install "
-            "a wheel"
-        ) from error
+        raise ImportError(f"papilio's extension does not load ({error}); {_REINSTALL}") from error
     return _keys
 
 
@@ -116,8 +117,8 @@ def load():
             from papilio import _C
         except ImportError as error:
             raise ImportError(
-                f"papilio's extension does not load ({error}); build it with `make build` or "
-                f"install a wheel made for torch {torch.__version__}"
+                f"papilio's extension does not load with torch {torch.__version__} ({error}); "
+                f"{_REINSTALL}"
             ) from error
         _C.versions()  # loads the system's UCX, if it is to be that
     check_torch(".".join(_C.torch_version.split(".")[:2]))
