@@ -30,6 +30,7 @@ from papilio._backend.group.group import Group as _Group
 from papilio._backend.monitoring import _events, _record, _snapshot
 from papilio._backend.monitoring._events import on_event, publish
 from papilio._backend.runtime import (
+    _backend_names,
     _deliver,
     _gpus,
     _host_backend,
@@ -175,6 +176,7 @@ def _create(dist_options, pg_options):
     recorder = _record.recorder(dist_options.group_rank)
     native = _native.load()
     _gpus.install()
+    _backend_names.install_if_needed()
     settings = _settings_of(pg_options, native)
     name = dist_options.group_id or "world"
     invited, reconfigures = _member.is_invited(), _torch_compat.reconfigures(dist_options)

@@ -18,7 +18,7 @@ from torch.optim.optimizer import (
 
 from papilio import _environment, _native, _torch_compat
 from papilio._backend.group.group import OWN_GROUPS, Group
-from papilio._backend.runtime import _heartbeat, _notes, _step_table, _supervisor
+from papilio._backend.runtime import _backend_names, _heartbeat, _notes, _step_table, _supervisor
 from papilio._backend.runtime._notes import Note
 from papilio._backend.runtime._step_table import StepTable
 from papilio._options import Options, log
@@ -158,6 +158,9 @@ def _count_steps(path: str) -> None:
 
 def _on_new_group(given: dict[str, Any]) -> None:
     is_own = (given.get("group_desc") or "").startswith(OWN_GROUPS)
+    is_default = not given["global_ranks_in_group"]
+    if _environment.text(BACKEND):
+        _backend_names.remember(given["group_name"], str(given["backend"]), is_default)
     if _environment.text(BACKEND) and not is_own and given["backend"] not in ("papilio", "fake"):
         given["backend"] = torch.distributed.Backend("papilio")
         if not isinstance(given.get("backend_options"), Options):
@@ -165,7 +168,6 @@ def _on_new_group(given: dict[str, Any]) -> None:
     if _environment.text(_step_table.VARIABLE) and (record := _start_heartbeat()):
         timeout = given.get("timeout") or torch.distributed.default_pg_timeout
         record.timeout = max(record.timeout, timeout.total_seconds())
-    is_default = not given["global_ranks_in_group"]
     if is_default and (path := _environment.text(_step_table.VARIABLE)):
         _count_steps(path)
         if "papilio" not in str(given["backend"]):
@@ -174,5 +176,7 @@ def _on_new_group(given: dict[str, Any]) -> None:
 
 def install() -> None:
     """Does nothing unless the launcher has asked for it."""
+    if _environment.text(BACKEND):
+        _backend_names.install()
     if _environment.text(BACKEND) or _environment.text(_step_table.VARIABLE):
         _torch_compat.edit_new_groups(_on_new_group)

@@ -115,6 +115,9 @@ device = torch.device("cuda", int(os.environ["LOCAL_RANK"])) if args.device == "
 if args.device == "cuda":
     torch.cuda.set_device(device)
 side_group = dist.new_group(backend="gloo", timeout=timeout)
+inheriting_group = dist.new_group(timeout=timeout)
+names = [dist.get_backend(group) for group in (None, side_group, inheriting_group)]
+assert names == [args.backend, "gloo", args.backend], names  # as under torchrun
 os.makedirs("out", exist_ok=True)
 plain = torch.nn.Linear(size, 1, device=device)
 torch.nn.init.zeros_(plain.weight)
