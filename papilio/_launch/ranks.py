@@ -142,7 +142,7 @@ class Launcher:
         if status == 0 or (supervisor and supervisor.is_stopping):
             return
         if self._is_leaving:
-            what = "; as told"
+            what = "; it was asked to stop"
         elif supervisor:
             what = ""
         elif restart:
@@ -150,7 +150,8 @@ class Launcher:
             what += f" in {restart.pause:g} s" if restart.pause else ""
         else:
             others = len(self._running())
-            what = f"; the other {others} go on" if others else "; no other rank runs"
+            few_others = {0: "; no other rank runs", 1: "; the other rank goes on"}
+            what = few_others.get(others, f"; the other {others} go on")
         say(
             f"rank {child.rank} (pid {child.process.pid}): {describe_exit(status)} after "
             f"{lifetime:.1f} s{what}"

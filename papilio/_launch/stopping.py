@@ -56,13 +56,14 @@ class Stopping:
         self._handled = len(stops)
         count = len(self._processes.running())
         received = signal.Signals(stops[-1])
+        ranks = "1 rank" if count == 1 else f"{count} ranks"
         if self._handled > 1:
-            say(f"received {received.name} again, killing {count} ranks")
+            say(f"received {received.name} again, killing {ranks}")
             return self.kill()
         sent = signal.Signals(signals.for_ranks(received))
         form = "" if sent == received else f" as {sent.name}"
         say(
-            f"received {received.name}, passed on to {count} ranks{form}; any rank "
+            f"received {received.name}, passed on to {ranks}{form}; any rank "
             f"still running after {self.grace:g} s (--grace), or at a second signal, is killed"
         )
         self.terminate(sent)

@@ -40,7 +40,7 @@ def test_a_hangup_counts_as_sigterm(launch, disposition, name):  # noqa: F811
     body = f"{SAVES_ON_SIGTERM}launcher(signal.{name}); wait_for(lambda: False)"
     status, out, err = launch(body, "-n1", "--restarts=1")
     assert (status, out) == (128 + signal.Signals[name], "[rank 0] saved after SIGTERM\n")
-    assert f"received {name}, passed on to 1 ranks as SIGTERM" in err
+    assert f"received {name}, passed on to 1 rank as SIGTERM" in err
 
 
 def test_nohup_keeps_the_job_running(launch, disposition):  # noqa: F811
