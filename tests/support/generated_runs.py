@@ -197,8 +197,10 @@ def check(program, folder):
         assert results[program.victim]["received"] >= 1
     if program.fault == "none" or (program.fault == "busy" and program.loop not in DRIVEN):
         assert not any(result["received"] for result in results.values())
-    if program.width > 5:
-        assert any(entry.get("by") == "host_backend" for entry in entries(folder)), "NCCL never ran"
+    averages = entries(folder, "average")
+    # NCCL starts in the background, and a job that resumes on one rank has no use for it.
+    if program.width > 5 and any(entry["step"] > 1 and entry["ranks"][1:] for entry in averages):
+        assert any(entry["by"] == "host_backend" for entry in averages), "NCCL never ran"
     evaluations = [entry for entry in log if entry["kind"] == "evaluation"]
     assert bool(evaluations) == program.evaluates
     for entry in evaluations:
