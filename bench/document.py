@@ -72,8 +72,9 @@ torchft's lighthouse and torchrun's rendezvous have a further host, which never 
 handles SIGTERM, and those without `attach()` skip gradients with NaN themselves.
 
 Faults are far denser here than in a real job, so compare the systems with each other and not with
-published percentages. Each figure is from a single day. The time *lost* to a fault includes
-repeated steps, absent ranks, and the saves until the next fault.
+published percentages. Each figure is from a single day. On two different machines, the lead of
+`attach()` over torchft was 4 and 15 percentage points. The time *lost* to a fault includes repeated
+steps, absent ranks, and the saves until the next fault.
 """,
     "state": """## The cost of the training state
 
@@ -139,10 +140,10 @@ _WEAKNESSES = """## Where Papilio is slower
 - **Strict calls.** [Strict all-reduces](#strict-all-reduces) of several MiB are slower than
   tolerant ones, because an extra copy leaves the tensor unchanged on failure.
 - **Hangs and dead hosts.** The job lacks a rank until its successor has started and run two steps
-  alone, whereas torchft's [hot spare](#goodput) already has the state. An unmodified script waits
-  longer for a dead host than it does under torchrun with short timeouts.
+  alone, whereas torchft's [hot spare](#goodput) already has the state and can be faster. An
+  unmodified script waits longer for a dead host than it does under torchrun with short timeouts.
 - **A preemption of all nodes.** With `attach()`, it loses no step. But if a script saves every few
-  seconds, as in [our day of faults](#goodput), repeating those steps takes less time.
+  seconds, as in [our day of faults](#goodput), repeating those steps can take less time.
 - **Memory.** A rank needs [more memory](#all-reduce-on-one-host) than with Gloo.
 """
 
