@@ -84,8 +84,9 @@ def run_part(part: int, script: str, name: str, folder: pathlib.Path) -> str:
     output = done.stdout + done.stderr
     assert done.returncode == 0, output
     for line in "".join(blocks("text")[2:] if part else blocks("text")[:2]).splitlines():
-        # Shared memory or the socket may reveal the death first, so the cause varies.
-        expected = line.partition("(dead")[0]
+        # Shared memory or the socket may reveal the death first, so the cause varies. The losses
+        # of goodput are sorted by their size, which depends on the load.
+        expected = re.split(r"(?<=\(dead)|(?<=the rest went to)", line)[0]
         assert without_numbers(expected) in without_numbers(output), output
     return output
 
