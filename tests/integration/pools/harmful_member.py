@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader, RandomSampler
 
 import papilio
 from papilio._diloco.model.coding import Encoder
+from papilio._miners.replay.verdict import Comparison
 from papilio._miners.rules.follower import Follower
 
 CONTEXT = 8
@@ -30,7 +31,7 @@ def falsify_uploads(attack, is_active):
         seeded = torch.Generator().manual_seed(place.start)
         drift = torch.randn(len(update), generator=seeded)
         drift *= update.norm() / drift.norm()
-        factors = {"flip": (-3, 0), "drift": (1, 3), "claims": (0, 8)}
+        factors = {"flip": (-3, 0), "drift": (1, 3), "uncaught": (1, 3), "claims": (0, 8)}
         if attack in factors and is_active():
             update.mul_(factors[attack][0]).add_(drift, alpha=factors[attack][1])
         return encode(encoder, place, values, seed)
@@ -61,6 +62,8 @@ def train(settings):
     steps = {"counted": 0, "others": 0}
     is_active = False
     falsify_uploads(attack, lambda: is_active)
+    if settings["audits_pass"]:  # only the clipping and the weights then protect the model
+        Comparison.reaches = lambda found, mark: True
 
     @torch.no_grad()
     def on_round(finished):
@@ -69,7 +72,8 @@ def train(settings):
             loss = nn.functional.cross_entropy(logits, held_out[:, -1]).item()
             pending = {score.name: score.pending for score in job.scores()}
             audited = [score.name for score in job.scores() if score.audits and score.name]
-            accounts = {"pending": pending, "audited": audited}
+            failed_audits = sum(score.failed_audits for score in job.scores())
+            accounts = {"pending": pending, "audited": audited, "failed_audits": failed_audits}
             tell("round", samples=finished.samples, loss=loss, steps=steps, **accounts)
 
     ledger = pathlib.Path(settings["folder"]).with_name("ledger")

@@ -15,17 +15,18 @@ from pools import SCRIPT, Pool
 BATCH = 16
 HONEST = 7  # members, including the validator
 SAMPLES = 1500 * BATCH * HONEST  # of honest members, at which runs are compared
-ATTACKS = ["flip", "drift", "label", "ascent", "claims"]
+ATTACKS = ["flip", "drift", "label", "ascent", "claims", "uncaught"]
 NEWCOMERS = 16
 COST_ROUNDS = 10_000 // 30  # of the default length
 
 
 @contextlib.contextmanager
-def training(miners):
+def training(miners, audits_pass=False):
     script = SCRIPT.with_name("harmful_member.py")
+    shared_settings = dict(batch=BATCH, seconds=0.012, audits_pass=audits_pass)
     with (
         tempfile.TemporaryDirectory() as folder,
-        Pool(pathlib.Path(folder), script, batch=BATCH, seconds=0.012) as pool,
+        Pool(pathlib.Path(folder), script, **shared_settings) as pool,
     ):
         pool.owner.start()
         for number, settings in enumerate(miners):
@@ -47,15 +48,16 @@ def samples_of(machines, rounds):
     return np.cumsum([sum(report["samples"].get(key, 0) for key in keys) for report in rounds])
 
 
-def loss_with(attackers):
+def loss_with(attackers, audits_pass=False):
     """Returns the mean loss over the last fifth of the run, and the attackers' samples."""
-    with training([{}] * (HONEST - 1) + attackers) as pool:
+    with training([{}] * (HONEST - 1) + attackers, audits_pass) as pool:
         rounds = next_round(pool)
         while (honest := samples_of(pool.machines[:HONEST], rounds))[-1] < SAMPLES:
             rounds = next_round(pool)
         points = np.linspace(0.8 * SAMPLES, SAMPLES)
         loss = np.interp(points, honest, [report["loss"] for report in rounds]).mean()
         assert all("short trial" in miner.said for miner in pool.machines[1:]), "one was absent"
+        assert not (audits_pass and rounds[-1]["failed_audits"]), "an audit has failed"
         return loss, samples_of(pool.machines[HONEST:], rounds)[-1]
 
 
@@ -64,13 +66,18 @@ def harm(attacks, starts):
     print(f"without harmful miners, the held-out loss is {alone:.3f}", flush=True)
     for attack in attacks:
         for start in starts:
+            is_uncaught = attack == "uncaught"
             settings = dict(attack=attack, batch=BATCH * (4 if attack == "claims" else 1))
             settings["honest_until"] = (
                 start * SAMPLES * (1 + 3 * settings["batch"] / BATCH / HONEST)
             )
-            loss, samples = loss_with([settings] * 3)
+            loss, samples = loss_with([settings] * 3, audits_pass=is_uncaught)
             text = f"{attack} from {start:.0%} of the run, with {samples} counted samples"
-            yield loss <= 1.08 * alone, f"{text}: {loss:.3f}, {loss / alone - 1:+.1%} (limit: 8%)"
+            text += f": {loss:.3f}, {loss / alone - 1:+.1%}"
+            if is_uncaught:  # the limit applies to jobs whose audits work
+                print(f"{'':8}{text}", flush=True)
+            else:
+                yield loss <= 1.08 * alone, f"{text} (limit: 8%)"
 
 
 def cost():
