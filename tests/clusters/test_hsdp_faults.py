@@ -104,11 +104,21 @@ def test_each_replica_is_lost_in_turn_during_epochs(tmp_path):
     assert len(counted) == len(set(counted)) >= 9 * SAMPLES - len(faults) * in_flight
 
 
-@pytest.mark.parametrize(("kind", "excluded"), [("flip", 0), ("nan", 4), ("1e9", 4)])
-def test_the_check_repairs_a_replica(kind, excluded, tmp_path):
-    program = Program(faults=((3, 2, "between", kind),))
+def test_the_check_repairs_a_replica(tmp_path):
+    program = Program(faults=((3, 2, "between", "flip"),))
     outcome = run(program, tmp_path)
-    expected = [(0, 1), (0, 1), (), *[(0,)] * excluded, *[(0, 1)] * (5 - excluded)]
+    assert check(program, tmp_path, outcome) == [(0, 1), (0, 1), (), *[(0, 1)] * 5]
+    assert not outcome.failures and "the replica of rank 2" in outcome.text
+
+
+@pytest.mark.parametrize("kind", ["nan", "1e9"])
+@pytest.mark.parametrize(("spoiled", "excluded"), [(1, 0), (3, 4)])
+def test_only_a_replica_that_spoils_several_steps_is_excluded(kind, spoiled, excluded, tmp_path):
+    faults = tuple((3, 2 + number, "between", kind) for number in range(spoiled))
+    program = Program(faults=faults, length=12)
+    outcome = run(program, tmp_path)
+    expected = [(0, 1)] * 2 + [()] * spoiled + [(0,)] * excluded
+    expected += [(0, 1)] * (program.length - len(expected))
     assert check(program, tmp_path, outcome) == expected
     assert not outcome.failures and "the replica of rank 2" in outcome.text
 

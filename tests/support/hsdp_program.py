@@ -13,6 +13,7 @@ import torch.distributed as dist
 import torch.distributed.checkpoint
 from cluster import Cluster, RankDied, Zygote, wait_until
 from gpu_ranks import Gpus, preload
+from planned_steps import Step, waiting_steps
 from scripts import compute
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
@@ -73,9 +74,10 @@ class Training:
         return max((int(state["step"]) for state in self.optimizer.state.values()), default=0)
 
     @torch.no_grad()
-    def finish_step(self):
+    def finish_step(self, advances_schedule=True):
         self.optimizer.zero_grad()
-        self.scheduler.step()
+        if advances_schedule:
+            self.scheduler.step()
         for average, value in zip(self.ema.parameters(), self.model.parameters(), strict=True):
             average.lerp_(value, 0.1)
 
@@ -275,6 +277,17 @@ def run(program, folder, hosts=None, **variables):
     return outcome
 
 
+def _steps_without_schedule(program, batches):
+    if program.loop != "epochs":
+        return set()
+    planned = program.shape[0] * program.shape[1] * BATCH * program.accumulate
+    steps = {}
+    for entry in batches:
+        step = steps.get(entry["step"], Step(entry["epoch"], 0, planned))
+        steps[entry["step"]] = step._replace(samples=step.samples + len(entry["ids"]))
+    return waiting_steps([steps[number] for number in range(len(steps))], SAMPLES)
+
+
 def check(program, folder, outcome):
     """Replays each step with one set of replicas for all parameters, and returns these sets."""
     oracle, width, sets = Training(), program.shape[1], collections.defaultdict(set)
@@ -282,6 +295,7 @@ def check(program, folder, outcome):
     batches, evaluations = entries(folder, "batch"), entries(folder, "evaluation")
     for entry in entries(folder, "update"):
         sets[entry["step"]].add(tuple(entry["replicas"]))
+    waiting = _steps_without_schedule(program, batches)
     for step in range(len(sets)):
         (replicas,) = sets[step]
         for entry in batches:
@@ -289,7 +303,7 @@ def check(program, folder, outcome):
                 (loss_of(oracle.model, entry["ids"]) / (len(replicas) * width)).backward()
         torch.nn.utils.clip_grad_norm_(oracle.model.parameters(), 0.5)
         oracle.optimizer.step()
-        oracle.finish_step()
+        oracle.finish_step(advances_schedule=step not in waiting)
         loss = loss_of(oracle.model, list(range(SAMPLES))).item()
         assert all(abs(e["loss"] - loss) < tolerance for e in evaluations if e["step"] == step)
     (values,) = {tuple(result["values"]) for result in outcome.results.values()}
