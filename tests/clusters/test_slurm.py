@@ -68,7 +68,8 @@ def test_the_job_saves_and_returns_to_the_queue_before_its_time_limit(tmp_path):
         steps.await_training({0, 1})
         slurm("scontrol", "update", f"JobId={job}", "TimeLimit=5")
         wait_until(lambda: slurm("squeue", "-hj", job, "-o%T") == "PENDING", 180, "the requeue")
-        slurm("scontrol", "update", f"JobId={job}", "TimeLimit=60", "StartTime=now")
+        # This shortens SLURM's own delay. A node refuses a job in the second in which it has ended.
+        slurm("scontrol", "update", f"JobId={job}", "TimeLimit=60", "StartTime=now+2")
         steps.await_training({0, 1})
         steps.end_soon()
         wait_until(lambda: not slurm("squeue", "-ht", "RUNNING"), 120, "the job's end")
