@@ -31,7 +31,7 @@ def falsify_uploads(attack, is_active):
         seeded = torch.Generator().manual_seed(place.start)
         drift = torch.randn(len(update), generator=seeded)
         drift *= update.norm() / drift.norm()
-        factors = {"flip": (-3, 0), "drift": (1, 3), "uncaught": (1, 3), "claims": (0, 8)}
+        factors = {"flip": (-3, 0), "drift": (1, 3), "large": (0, 8), "claims": (0, 8)}
         if attack in factors and is_active():
             update.mul_(factors[attack][0]).add_(drift, alpha=factors[attack][1])
         return encode(encoder, place, values, seed)

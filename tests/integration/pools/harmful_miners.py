@@ -15,7 +15,9 @@ from pools import SCRIPT, Pool
 BATCH = 16
 HONEST = 7  # members, including the validator
 SAMPLES = 1500 * BATCH * HONEST  # of honest members, at which runs are compared
-ATTACKS = ["flip", "drift", "label", "ascent", "claims", "uncaught"]
+ATTACKS = ["flip", "drift", "label", "ascent", "large", "claims"]
+# The share of the run for which the attackers are honest. With "uncaught", every audit passes.
+CONDITIONS = {"from-start": 0, "from-half": 0.5, "uncaught": 0}
 NEWCOMERS = 16
 COST_ROUNDS = 10_000 // 30  # of the default length
 
@@ -61,18 +63,20 @@ def loss_with(attackers, audits_pass=False):
         return loss, samples_of(pool.machines[HONEST:], rounds)[-1]
 
 
-def harm(attacks, starts):
+def harm(attacks, conditions):
     alone, _ = loss_with([])
     print(f"without harmful miners, the held-out loss is {alone:.3f}", flush=True)
     for attack in attacks:
-        for start in starts:
-            is_uncaught = attack == "uncaught"
-            settings = dict(attack=attack, batch=BATCH * (4 if attack == "claims" else 1))
+        for condition in conditions:
+            start = CONDITIONS[condition]
+            is_uncaught = condition == "uncaught"
+            batch = BATCH * (4 if attack in ("large", "claims") else 1)
+            settings = dict(attack=attack, batch=batch)
             settings["honest_until"] = (
                 start * SAMPLES * (1 + 3 * settings["batch"] / BATCH / HONEST)
             )
             loss, samples = loss_with([settings] * 3, audits_pass=is_uncaught)
-            text = f"{attack} from {start:.0%} of the run, with {samples} counted samples"
+            text = f"{attack}, {condition}, with {samples} counted samples"
             text += f": {loss:.3f}, {loss / alone - 1:+.1%}"
             if is_uncaught:  # the limit applies to jobs whose audits work
                 print(f"{'':8}{text}", flush=True)
@@ -111,10 +115,10 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     names = [*ATTACKS, "cost", "newcomers"]
     parser.add_argument("--only", nargs="+", choices=names, default=names)
-    parser.add_argument("--starts", nargs="+", type=float, default=[0, 0.5])
+    parser.add_argument("--conditions", nargs="+", choices=CONDITIONS, default=CONDITIONS)
     options = parser.parse_args()
     attacks = [name for name in options.only if name in ATTACKS]
-    parts = [harm(attacks, options.starts)] * bool(attacks)
+    parts = [harm(attacks, options.conditions)] * bool(attacks)
     parts += [part() for part in (cost, newcomers) if part.__name__ in options.only]
     misses = 0
     for is_met, text in (result for part in parts for result in part):
