@@ -220,13 +220,14 @@ void AsioControlPlane::onPeerEnd(Peer& peer, std::error_code error, bool broken_
     return;
   }
   const bool closed = error == asio::error::eof;
-  const auto cause = closed ? DownCause::connection_closed : DownCause::connection_reset;
-  const std::string detail = closed ? "" : error.message();
-  if (!peer.pidfd) return closed ? down(peer, cause, detail) : knock(peer, detail);
-  // The process's end follows within moments if that is the reason, and says more.
+  const auto conclude = [this, &peer, closed, error] {
+    closed ? down(peer, DownCause::connection_closed, "") : knock(peer, error.message());
+  };
+  if (!peer.pidfd) return conclude();
+  // The process's end says more, and follows within moments unless the host is busy.
   peer.retry.expires_after(kPidfdGrace);
-  peer.retry.async_wait(drive_lock_.guarding([this, &peer, cause, detail](std::error_code waited) {
-    if (!waited) down(peer, cause, detail);
+  peer.retry.async_wait(drive_lock_.guarding([this, &peer, conclude](std::error_code waited) {
+    if (!waited && !closing_ && peer.state == Peer::State::up) conclude();
   }));
 }
 

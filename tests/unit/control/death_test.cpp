@@ -21,13 +21,15 @@ using papilio::testing::allowedTime;
 // A child process with a plane of its own that answers until it is killed.
 class Child {
  public:
-  Child(std::uint64_t process, const std::string& parent_record, bool same_host) {
+  // With `watched`, the child claims that pid, so the end of its own process is not seen.
+  Child(std::uint64_t process, const std::string& parent_record, bool same_host,
+        pid_t watched = 0) {
     std::array<int, 2> pipe_fds{};
     if (pipe2(pipe_fds.data(), O_CLOEXEC) != 0) throw std::runtime_error("pipe");
     pid_ = fork();
     if (pid_ == 0) {
       alarm(60);
-      run(process, parent_record, same_host, pipe_fds[1]);
+      run(process, parent_record, same_host, watched != 0 ? watched : getpid(), pipe_fds[1]);
     }
     close(pipe_fds[1]);
     std::array<char, 200> text{};
@@ -49,9 +51,9 @@ class Child {
 
  private:
   [[noreturn]] static void run(std::uint64_t process, const std::string& parent, bool same_host,
-                               int report) {
+                               pid_t watched, int report) {
     Plane plane(process, "job secret", [&](Config& config) {
-      config.self.pid = static_cast<std::uint32_t>(getpid());
+      config.self.pid = static_cast<std::uint32_t>(watched);
       config.self.host_id = same_host ? hostIdentity() : "another machine";
     });
     const auto record = plane.record();
@@ -100,6 +102,22 @@ TEST(Death, ElsewhereIsSeenByTheEndOfTheConnection) {
 TEST(Death, ElsewhereIsToldFromACutByACall) {
   Plane parent(1, "job secret", [](Config& config) { config.self.host_id = hostIdentity(); });
   Child child(2, parent.record(), false);
+  parent.plane->connect(PeerId{0}, child.record(), kPatience);
+  ASSERT_TRUE(pump({&parent}, [&] { return parent.seen.ups.size() == 1; }));
+  child.kill(SIGSTOP);
+  ASSERT_TRUE(parent.send(0, "unread"));
+  child.kill(SIGKILL);
+  child.wait();
+  ASSERT_TRUE(pump({&parent}, [&] { return !parent.seen.downs.empty(); }));
+  EXPECT_EQ(parent.seen.downs[0].cause, DownCause::connection_closed);
+  EXPECT_NE(parent.seen.downs[0].detail.find("nobody listens"), std::string::npos)
+      << parent.seen.downs[0].detail;
+}
+
+// On a busy host, a process can end long after the kernel has closed its sockets.
+TEST(Death, IsToldFromACutBeforeThePidfdSignals) {
+  Plane parent(1, "job secret", [](Config& config) { config.self.host_id = hostIdentity(); });
+  Child child(2, parent.record(), true, getppid());
   parent.plane->connect(PeerId{0}, child.record(), kPatience);
   ASSERT_TRUE(pump({&parent}, [&] { return parent.seen.ups.size() == 1; }));
   child.kill(SIGSTOP);
