@@ -4,6 +4,7 @@ from collections.abc import Callable, Collection, Iterable
 
 from papilio._backend.group.layout import Layout
 from papilio._errors import CheckpointError
+from papilio._job.data import shard_rules
 from papilio._job.job import Job
 from papilio._job.saver import Saver
 
@@ -66,6 +67,7 @@ class Departures:
         job = self._job
         membership = job.membership
         leaves = membership.rank in leaving
+        shard_rules.release(job.position, leaving)
         if leaves:
             job.local_steps += 1
             job.back_up()

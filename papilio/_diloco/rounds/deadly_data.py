@@ -65,13 +65,17 @@ class DeadlyData:
 
     # The rounds' thread calls these.
 
-    def attend(self, handoff: Handoff, present: Collection[int]) -> None:
+    def attend(self, handoff: Handoff, present: Collection[int], leaving: list[int]) -> None:
         """A collective before each deal. ``present`` are the validators and the miners."""
         suspects = self._suspects
         with handoff.changed:
             holders = {rank for rank, spans in self._shares.held.items() if spans}
             for rank in sorted((holders | suspects.attempts.keys()).difference(present)):
-                self._on_lost(rank)
+                if rank in suspects.leaving:
+                    suspects.on_left(rank, self._shares)
+                else:
+                    self._on_lost(rank)
+            suspects.leaving = leaving
             own = None if handoff.waits else handoff.data.attempt
         self._awaits_return = False
         if suspects.is_searching(self._shares):

@@ -44,6 +44,7 @@ class Handoff:
         self.replays = False  # the parameters are those of an audit
         self.awaits_audits = False  # it trains no more in this loop, but can still replay
         self.exits = Outcome.RUNNING  # how the script has ended
+        self.leaves = False  # after SIGTERM
         # From the background thread.
         self.asked = False  # for an offer
         self.in_flight = False  # a round uses the buffer and changes the outer state
@@ -57,6 +58,7 @@ class Handoff:
         self.stops = False  # a member has ended its loop
         self.finishes = False  # with job.finish(), which ends job.epochs() too
         self.closes = False  # job.batches() ends for all members, after the open audits
+        self.may_leave = False  # a meeting has told the others
 
     @property
     def free(self) -> bool:
@@ -77,6 +79,11 @@ class Handoff:
     @locked
     def finish(self) -> None:
         self.finishes = True
+
+    @locked
+    def announce_departure(self) -> None:
+        self.leaves = True
+        self.call()
 
     @locked
     def close_loop(self, finishes: bool) -> None:
@@ -181,7 +188,9 @@ class Handoff:
         due = bool(self.offer and self.offer.due)
         flags = (self.stops, self.saves, self.regroups, data.deals and not data.follows)
         queue = (data.used, kept, data.end)
-        status = Status(due, self.waits, *flags, *queue, self.quits, self.replays)
+        status = Status(
+            due, self.waits, *flags, *queue, self.quits, self.replays, leaves=self.leaves
+        )
         return status._replace(exits=self.exits, finishes=self.finishes, closes=self.closes)
 
     @locked

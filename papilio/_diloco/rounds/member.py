@@ -155,11 +155,15 @@ class Member:
         return outcome
 
     def hand_in(self, saves: bool) -> Outcome:
-        """Returns once a round has all progress of this member, and any checkpoint has too."""
+        """Returns once a round has all progress of this member, and any checkpoint has too.
+
+        The others then know that it leaves, and do not suspect its data.
+        """
         handoff = self.handoff
         outcome = Outcome.RUNNING
         handoff.want_save(saves)
-        while not outcome and self.host.any(handoff.steps or handoff.saves or not handoff.free):
+        handoff.announce_departure()
+        while not outcome and self.host.any(self._must_stay(handoff)):
             if handoff.steps:  # the latest save was that of an earlier round
                 handoff.want_save(saves)
             self._hurries = bool(handoff.steps or handoff.saves or handoff.offer)
@@ -167,6 +171,10 @@ class Member:
                 self._sleep()
         self._hurries = False
         return outcome
+
+    def _must_stay(self, handoff: Handoff) -> bool:
+        is_unannounced = self._thread and not handoff.may_leave
+        return bool(handoff.steps or handoff.saves or not handoff.free or is_unannounced)
 
     def _sleep(self) -> None:
         self._job.hangs.on_step()

@@ -72,6 +72,7 @@ class Rounds(threading.Thread):
         handoff, training = self._handoff, self._training
         status = handoff.begin_meeting(self._membership.rank in training.excluded)
         table = self._membership.gather(self._miners.complete(status))
+        handoff.may_leave = status.leaves
         meeting = Meeting(table.validators, self._shares)
         self._membership.expel(table.miners & table.everyone.keys())  # they were admitted too late
         if self._membership.joined:
@@ -96,7 +97,8 @@ class Rounds(threading.Thread):
         if meeting.anybody.closes:
             handoff.close_loop(meeting.anybody.finishes)
         if meeting.anybody.deals:
-            training.deadly_data.attend(handoff, {*table.validators, *self._miners.limits()[0]})
+            present = {*table.validators, *self._miners.limits()[0]}
+            training.deadly_data.attend(handoff, present, meeting.leaving)
             if not self._membership.joined:
                 return Outcome.OUTSIDE
             self._deal(meeting)

@@ -49,6 +49,7 @@ class Status(NamedTuple):
     exits: int = 0  # the Outcome with which its script has ended
     finishes: bool = False  # its script has called job.finish()
     closes: bool = False  # its script has called job.stop()
+    leaves: bool = False  # after SIGTERM
 
 
 class Meeting:
@@ -66,6 +67,7 @@ class Meeting:
         self.end = min(status.end for status in statuses.values())
         self.exit = Outcome(min(status.exits for status in statuses.values()))
         self.quitters = {r: one.quits for r, one in statuses.items() if one.quits >= 0}
+        self.leaving = [rank for rank, status in statuses.items() if status.leaves]
 
     def deal(
         self,

@@ -31,10 +31,11 @@ class Suspects(Record):
     attempts: dict[int, list] = dataclasses.field(default_factory=dict)  # by rank
     gaps: dict[int, Spans] = dataclasses.field(default_factory=dict)  # skipped samples, by shard
     withheld_until: int = 0  # the round
+    leaving: list[int] = dataclasses.field(default_factory=list)  # as of the latest meeting
 
     def follow(self, shares: Shares) -> None:
         if self.numbering != (numbering := (shares.epoch, shares.size)):
-            self.load_state_dict(Suspects(numbering).state_dict())
+            self.load_state_dict(Suspects(numbering, leaving=self.leaving).state_dict())
 
     def needs_announcement(self, unit: int) -> bool:
         return any(start <= unit < stop for start, stop in self.twice)
@@ -47,6 +48,11 @@ class Suspects(Record):
             self.attempts.pop(rank, None)
             if attempt:
                 self.attempts[rank] = list(attempt)
+
+    def on_left(self, rank: int, shares: Shares) -> None:
+        """Frees the units of a member that has announced its departure, which no data caused."""
+        shares.release(rank)
+        self.attempts.pop(rank, None)
 
     def on_lost(self, rank: int, shares: Shares) -> str | None:
         """Frees that member's units. Returns the name of the data that is skipped."""

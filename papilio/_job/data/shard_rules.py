@@ -52,6 +52,12 @@ def commit(position: Position, shard: int, place: Place) -> None:
         position.marks[shard] = place.mark
 
 
+def release(position: Position, ranks: Collection[int]) -> None:
+    """These readers leave of their own accord, so their shards have not cost them."""
+    holders = position.holders.items()
+    position.holders = {shard: rank for shard, rank in holders if rank not in ranks}
+
+
 def skip_deadly(position: Position, members: Collection[int], step: int) -> dict[int, range]:
     """Passes over the next ``step`` samples of a shard if it has cost two readers there. Returns
     those samples by shard. Call it before ``assign()``.
