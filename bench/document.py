@@ -72,8 +72,8 @@ torchft's lighthouse and torchrun's rendezvous have a further host, which never 
 handles SIGTERM, and those without `attach()` skip gradients with NaN themselves.
 
 Faults are far denser here than in a real job, so compare the systems with each other and not with
-published percentages. Each figure is from a single day. On two different machines, the lead of
-`attach()` over torchft was 4 and 15 percentage points. The time *lost* to a fault includes repeated
+published percentages. Each figure is from a single day. In runs on three machines, the lead of
+`attach()` over torchft was 4 to 19 percentage points. The time *lost* to a fault includes repeated
 steps, absent ranks, and the saves until the next fault.
 """,
     "state": """## The cost of the training state
@@ -128,7 +128,7 @@ _WEAKNESSES = """## Where Papilio is slower
 - **Small tensors.** [MPI](#blocking-all-reduce) is faster for blocking all-reduces of a few KiB,
   and in some cases up to 256 KiB. At these sizes, torch's overhead alone is a large part of an MPI
   call's time.
-- **Asynchronous calls.** [Open MPI](#asynchronous-all-reduce) is faster at 1 MiB. Such a call
+- **Asynchronous calls.** [MPI](#asynchronous-all-reduce) is faster at 1 MiB. Such a call
   passes from the caller to the engine, to the thread that completes its future, and back.
 - **TCP without socket threads.** One thread of a rank then does all the copies, sums and socket
   calls, whereas Gloo divides them among three. That thread is [busier than any of
