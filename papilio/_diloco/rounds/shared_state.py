@@ -128,9 +128,15 @@ class MinerState:
         self.awaits = awaits
 
     @locked
-    def end_trial(self, another_follows: bool) -> None:
+    def on_new_lease(self, is_trial: bool) -> None:
+        """A trial under way lasts until the reset. This rank would otherwise take results that
+        the other ranks of its host do not take, but a reset needs equal rounds on all."""
+        self.trial_is_next = is_trial
+
+    @locked
+    def end_trial(self) -> None:
         self.in_trial = False
-        self.trial_is_next = another_follows
+        self.trial_is_next = False
 
     @locked
     def on_reset(self, begins_trial: bool) -> None:

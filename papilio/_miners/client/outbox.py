@@ -91,7 +91,7 @@ class Outbox:
             self._was_full = False
         if lease and follower.on_lease(lease):
             handoff.reject()
-            handoff.miner.end_trial(another_follows=lease.trial)
+            handoff.miner.on_new_lease(lease.trial)
             self.unsent = None
             self._own_places = {}
         self._shares.free = [(news.cursor, ENDLESS)]  # a stream keeps what may still be dealt
@@ -170,6 +170,9 @@ class Outbox:
 
     def on_merged(self, has_results: bool, was_reset: bool) -> None:
         steps, round = self._handoff.steps, self._replica.totals.rounds
+        if was_reset and self._handoff.miner.in_trial and self.follower.has_tried:
+            self.follower.repeat_trial()
+            self._own_places = {}
         if was_reset and self._journal:
             self._repeatable.reset_optimizers()
             self._journal.begin()
@@ -209,4 +212,4 @@ class Outbox:
             self.unsent = follower.claim(steps, handoff.miner.in_trial, parts, recipe)
             self.sketches = sketches if steps else b""
         self._has_merged(self._merges[-1][1], carries=handoff.steps > 0)
-        handoff.miner.end_trial(another_follows=False)
+        handoff.miner.end_trial()

@@ -69,6 +69,13 @@ class Follower:
                 self.pending = None
         return void
 
+    def repeat_trial(self) -> None:
+        """Another rank of the host has a new lease, so their validator may never see the trial
+        that they have sent. This rank's own lease would then stay as it is."""
+        self._sent = []
+        self.has_tried = False
+        self._gave_after = None
+
     @property
     def has_unresolved(self) -> bool:
         gave = self.lease is not None and self.lease.round == self._gave_after

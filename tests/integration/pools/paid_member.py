@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset
 import papilio
 from papilio._internet import entrance
 from papilio._miners.client import journal
+from papilio._miners.client.outbox import Outbox
 from papilio._miners.rules.audits import Audits
 
 SETTINGS = json.loads(sys.argv[1])
@@ -151,6 +152,30 @@ def report_replays():
     Audits.conclude = reporting
 
 
+def delay_trial(until):
+    """This rank learns of its trial only after an "offer" or a "round" in another rank's trial."""
+    on_news = Outbox.on_news
+    offer = Outbox.offer
+
+    def end_delay():
+        tell("delayed trial")
+        Outbox.on_news = on_news
+        Outbox.offer = offer
+
+    def without_trial(outbox, news, lease):
+        is_behind = news.round > outbox._replica.totals.rounds
+        if until == "round" and is_behind and outbox._handoff.miner.in_trial:
+            end_delay()
+        on_news(outbox, news, None if lease and lease.trial else lease)
+
+    def offer_once(outbox, host):
+        offer(outbox, host)
+        end_delay()
+
+    Outbox.on_news = without_trial
+    Outbox.offer = offer_once
+
+
 def with_own_loop(model, loader):
     if SETTINGS.get("parallel") == "ddp":
         model = nn.parallel.DistributedDataParallel(model, process_group=papilio.host_group())
@@ -268,6 +293,8 @@ if __name__ == "__main__":
     report_replays()
     if SETTINGS.get("other_device"):
         journal.generator_id = lambda job: 1
+    if SETTINGS.get("late_rank") == int(os.environ["LOCAL_RANK"]):
+        delay_trial(SETTINGS["late_until"])
     dist.init_process_group("papilio")
     loops = {"own": with_own_loop, "trainer": with_trainer, "lightning": with_lightning}
     loops[SETTINGS.get("loop", "own")](*model_and_loader())

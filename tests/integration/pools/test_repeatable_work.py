@@ -1,5 +1,7 @@
 """A validator repeats honest work with random crops, dropout and batch normalization."""
 
+import contextlib
+import itertools
 import json
 
 import pytest
@@ -86,29 +88,48 @@ def test_a_miner_with_other_dropout_masks_is_paid(tmp_path):
         assert paid >= TARGET * counted > 0 and replays[0]["agreement"] < 0.88, replays
 
 
+@contextlib.contextmanager
+def owner_and_miner(folder, of_owner, of_miner, **shared):
+    """A member with the setting "parallel" has two ranks."""
+    settings = dict(model="images", data="indexed", samples=40_000, batch=8, accumulate=1)
+    settings |= dict(seconds=0.02, hold="", options={"every": 20}) | shared
+    flags = {
+        host: [json.dumps(dict(settings, **own, seed=host, folder=f"{folder}/host{host}/saved"))]
+        for host, own in enumerate((of_owner, of_miner))
+    }
+    script = [SCRIPT.with_name("paid_member.py")]
+    with InvitedJob(None, folder, script, script_flags=flags, env={"PAPILIO_PATIENCE": 20}) as job:
+        job.prints_failures = True
+        owner = job.found("--slots", 4, "-n", 2 if of_owner.get("parallel") else 1)
+        ranks = 2 if of_miner.get("parallel") else 1
+        yield owner, job.run(1, "--join", job.invite(1, "--no-slot"), "-n", ranks)
+
+
+def require_trial_and_audit(owner):
+    owner.until(lambda: len(owner.reports("replay")) > 1, "a trial and an audit")
+    trial, audit, *_ = owner.reports("replay")
+    assert trial["agreement"] >= 0.97 and audit["passed"] and not audit["trial"]
+
+
 @pytest.mark.nightly
 @pytest.mark.parametrize("codec", ["int4", "sparse"])
 @pytest.mark.parametrize(
     ("of_validator", "of_miner"), [("fsdp", ""), ("ddp", ""), ("", "fsdp"), ("", "ddp")]
 )
 def test_members_may_have_different_numbers_of_ranks(tmp_path, of_validator, of_miner, codec):
-    settings = dict(model="images", data="indexed", samples=40_000, batch=8, accumulate=1)
-    settings |= dict(seconds=0.02, hold="", options={"every": 20, "codec": codec})
-    flags = {
-        host: [
-            json.dumps(
-                dict(settings, parallel=kind, seed=host, folder=f"{tmp_path}/host{host}/saved")
-            )
-        ]
-        for host, kind in enumerate((of_validator, of_miner))
-    }
-    script = [SCRIPT.with_name("paid_member.py")]
-    with InvitedJob(
-        None, tmp_path, script, script_flags=flags, env={"PAPILIO_PATIENCE": 20}
-    ) as job:
-        job.prints_failures = True
-        owner = job.found("--slots", 4, "-n", 2 if of_validator else 1)
-        job.run(1, "--join", job.invite(1, "--no-slot"), "-n", 2 if of_miner else 1)
-        owner.until(lambda: len(owner.reports("replay")) > 1, "a trial and an audit")
-        trial, audit, *_ = owner.reports("replay")
-        assert trial["agreement"] >= 0.97 and audit["passed"] and not audit["trial"]
+    members = ({"parallel": of_validator}, {"parallel": of_miner})
+    with owner_and_miner(tmp_path, *members, options={"every": 20, "codec": codec}) as (owner, _):
+        require_trial_and_audit(owner)
+
+
+LATE_TRIALS = list(itertools.product(["indexed", "sharded"], [0, 1], ["offer", "round"]))
+
+
+@pytest.mark.parametrize(("data", "rank", "until"), tiers.cases(LATE_TRIALS, ci=LATE_TRIALS[:2]))
+def test_the_ranks_of_a_miner_may_get_their_trials_at_different_times(tmp_path, data, rank, until):
+    of_miner = {"parallel": "fsdp", "late_rank": rank, "late_until": until}
+    if until == "round":  # so that the trial outlasts a round
+        of_miner["seconds"] = 0.2
+    with owner_and_miner(tmp_path, {}, of_miner, data=data) as (owner, miner):
+        require_trial_and_audit(owner)
+        assert miner.reports("delayed trial")
