@@ -65,6 +65,7 @@ class Dealer:
     def __init__(self, order: Order, job: Job, progress: Progress, lists_tasks: bool) -> None:
         self.tasks: dict[int, Task] = {}  # of the latest round, by rank
         self.takers = 0  # the readers that got a batch in the latest round
+        self.lost = LostBatches(job.membership.say)
         self._order = order
         self._job = job
         self._membership = job.membership
@@ -75,7 +76,6 @@ class Dealer:
         self._sizes: dict[int, Size] = {}
         self._view, self._joins = -1, job.joins
         self._marks: dict[int, Any] = {}  # the newest of each shard that this rank reads
-        self._lost = LostBatches(job.membership.say)
         self._lost_since = job.joins
 
     def next(self, excluded: Collection[int]) -> Dealt | None:
@@ -94,7 +94,7 @@ class Dealer:
         order.follow(membership.joined)
         if self._lost_since != self._job.joins:  # its latest step is not the job's
             self._lost_since = self._job.joins
-            self._lost = LostBatches(membership.say)
+            self.lost = LostBatches(membership.say)
         self.tasks = {}
         self.takers = 0
         if membership.joined and self._view != self._job.views:
@@ -104,7 +104,7 @@ class Dealer:
             return Dealt(source.placeholder(self._choose_placeholder()), 0)
         index = position.rounds % order.accumulate
         if index == 0:
-            self._lost.end_step(order.source, membership.members)
+            self.lost.end_step(order.source, membership.members)
         if index == 0 and order.exhausted():
             return None
         workers = turns.workers(membership.members, excluded)
@@ -166,7 +166,7 @@ class Dealer:
             batch = self._list_tasks(items, own, strides)
         else:
             batches = {rank: range(item, item + source.unit) for rank, item in items.items()}
-            self._lost.add(Turn(batches, strides[0]))
+            self.lost.add(Turn(batches, strides[0]))
             batch = source.load(own, strides)
         return batch, self._taker in items and source.gives(own)
 
@@ -179,7 +179,7 @@ class Dealer:
         batch = source.load(item, (*strides[index:], *strides[:index]))
         if last:
             steps = {r: range(start, start + takers[r].step) for r, start in starts.items()}
-            self._lost.add(Turn(steps, self._position.cursor - first))
+            self.lost.add(Turn(steps, self._position.cursor - first))
         counts = rank in takers and source.gives(item)
         return batch, counts and turns.weight(rank, takers, len(takers))
 

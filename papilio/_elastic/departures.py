@@ -25,6 +25,7 @@ class Departures:
     def __init__(self, job: Job, saver: Saver, needs_everyone: Callable[[], bool]) -> None:
         self.save: Callable[[], str | None] = self._save_job  # a collective; returns the place
         self._job = job
+        self._have_left: list[int] = []
         self._saver = saver
         self._needs_everyone = needs_everyone
         self._is_due = False
@@ -32,6 +33,12 @@ class Departures:
     def on_requests(self, requests: Iterable[bool]) -> None:
         """Takes the members' requests from a gather."""
         self._is_due = any(requests)
+
+    def take_departed(self) -> list[int]:
+        """The ranks that have left since the last call. They have finished their batches."""
+        departed = self._have_left
+        self._have_left = []
+        return departed
 
     def settle(self, can_resume_here: Callable[[], bool] = lambda: True) -> None:
         """Call it before each boundary, because a rank that joins there has not seen the gather.
@@ -68,6 +75,7 @@ class Departures:
         membership = job.membership
         leaves = membership.rank in leaving
         shard_rules.release(job.position, leaving)
+        self._have_left += leaving
         if leaves:
             job.local_steps += 1
             job.back_up()

@@ -258,6 +258,7 @@ class SyncLoops:
         while loop.in_place:
             before = position.data
             places = dict(training.progress.places)
+            dealer.lost.release(training.departures.take_departed())
             if not (dealt := dealer.next(training.excluded)):
                 break
             self._untrained = self._untrained or before

@@ -27,6 +27,12 @@ class LostBatches:
     def add(self, turn: Turn) -> None:
         self._step.append(turn)
 
+    def release(self, ranks: Collection[int]) -> None:
+        """These ranks have left of their own accord, so their batches are not suspect."""
+        for turn in self._step:
+            for rank in ranks:
+                turn.items.pop(rank, None)
+
     def end_step(self, source: Indexed | Streamed, members: Collection[int]) -> None:
         step, self._step = self._step, []
         for rank in sorted(step[-1].items.keys() - members) if step else ():

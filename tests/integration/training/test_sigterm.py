@@ -19,6 +19,7 @@ import papilio
 pytestmark = pytest.mark.timeout(180)
 
 SAMPLES = 48
+SHORT_WAIT = 15  # seconds of patience, for which the end of a loop awaits a rank that has left
 PLAIN_AVERAGE = {"every": 4, "codec": "raw", "outer_lr": 1, "outer_momentum": 0, "norm_limit": None}
 
 
@@ -112,10 +113,18 @@ def test_a_preempted_job_resumes_with_each_sample_counted_once(kind, signalled_s
 
 
 def test_the_others_train_on_without_a_save_and_lose_no_sample(tmp_path):
-    results = run("ddp", tmp_path, [4, 0, 0], 1, "requests")
+    results = run("ddp", tmp_path, [4, 0, 0], 1, "requests", patience=SHORT_WAIT)
     assert statuses(results) == [143, 0, 0]
     assert results[1]["weights"] == pytest.approx([1 / 3] * 12 + [1 / 2] * 36)
     assert [path.name for path in tmp_path.glob("*-step-*")] == ["000001-step-22"]
+
+
+def test_the_batches_that_leaving_ranks_have_prefetched_are_not_skipped(tmp_path):
+    with Cluster(3, patience=SHORT_WAIT) as ranks:
+        results = ranks.apply(train, "ddp", str(tmp_path), [0, 5, 4], 1, None, 2, timeout=150)
+        assert statuses(results) == [0, 143, 143]
+        assert min(results[0]["weights"]) > 0.3
+        assert "lost while" not in "".join(ranks[0].errors)
 
 
 @pytest.mark.nightly
