@@ -54,10 +54,13 @@ def strike(fault={fault!r}):
 threading.Thread(target=strike, daemon=True).start()
 """
 
+# Internal collectives have numbers too, but last_report() leaves them out.
 SKIP_TO_OPENING_VOTE = f"""
-left = {OPENING_VOTE} - 1 - papilio.last_report().seq
-for work in [dist.all_reduce(torch.zeros(1), async_op=True) for _ in range(left)]: work.wait()
-assert max(report.seq for report in papilio.reports(last=100)) == {OPENING_VOTE} - 1
+dist.all_reduce(torch.zeros(1))
+while (left := {OPENING_VOTE} - 1 - max(report.seq for report in papilio.reports(last=100))) > 0:
+    works = [dist.all_reduce(torch.zeros(1), async_op=True) for _ in range(max(left // 2, 1))]
+    for work in works: work.wait()
+assert left == 0, left
 """
 
 
