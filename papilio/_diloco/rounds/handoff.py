@@ -1,5 +1,6 @@
 """What the training thread and the rounds' thread tell each other."""
 
+import contextlib
 import dataclasses
 import threading
 import time
@@ -105,6 +106,12 @@ class Handoff:
         self.offer = None
 
     # The training thread calls these.
+
+    def unlock(self) -> None:
+        """Ctrl-C can interrupt the lock's own methods, which leaves it with this thread."""
+        with contextlib.suppress(RuntimeError):
+            while True:
+                self.changed.release()
 
     @locked
     def resume(self) -> None:

@@ -79,6 +79,8 @@ class Member:
         job = self._job
         has_begun = job.local_steps or self._thread
         has_ended = outcome == Outcome.ENDED
+        if outcome == Outcome.INTERRUPTED:
+            self.handoff.unlock()
         if job.group.is_shut_down or not (job.membership.joined and has_begun):
             return
         while thread := self._thread:

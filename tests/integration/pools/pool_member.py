@@ -153,6 +153,9 @@ def train(settings):
                 others[0].step()
                 if settings["buffers"]:
                     ema.update_parameters(counter)
+                if job.step == settings.get("interrupted_in_lock_at"):
+                    job._member.handoff.changed.acquire()
+                    signal.raise_signal(signal.SIGINT)
                 seconds = HELD if hold.exists() else settings["seconds"]
                 time.sleep(seconds)  # input: stands for the computation
         if settings.get("collectives"):

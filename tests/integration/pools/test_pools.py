@@ -16,6 +16,15 @@ def test_a_generated_pool(seed, tmp_path):
     run(draw_plan(seed), tmp_path)
 
 
+def test_the_last_member_saves_if_ctrl_c_arrives_while_it_takes_a_lock(tmp_path):
+    with Pool(tmp_path, diloco=True) as pool:
+        pool.release()
+        owner = pool.owner.start(interrupted_in_lock_at=17, seconds=0.02)
+        owner.ends()
+        assert "after Ctrl-C" in owner.said and "has saved" in owner.said
+        assert 0 < max(owner.saved_steps()) < 20
+
+
 @pytest.mark.nightly
 def test_a_newer_checkpoint_that_turns_up_late_is_named_and_kept(tmp_path):
     with Pool(tmp_path, diloco=True) as pool:

@@ -122,12 +122,16 @@ class Condition(contextlib.nullcontext):
         super().__init__()
         self._waiters = Waiters()
         self.notify_all = self._waiters.notify
+        self._acquired = 0
 
     def acquire(self, blocking=True):
+        self._acquired += 1
         return True
 
     def release(self):
-        pass
+        if not self._acquired:
+            raise RuntimeError("cannot release un-acquired lock")
+        self._acquired -= 1
 
     def wait(self, timeout=None):
         if timeout is None:  # a future waits only once
