@@ -95,6 +95,10 @@ def run(program, folder):
                     # Otherwise "host_backend" between hosts could mean that the CPU has averaged.
                     assert not any(lines_with(rank, "kernels cannot be used") for rank in ranks)
                     return answers
+                # If they were killed one by one, the last ones could save a step without the first.
+                for rank in ranks:
+                    if rank.status is None:
+                        rank.signal(signal.SIGSTOP)
             finally:
                 print(*(line for rank in ranks for line in rank.errors), sep="")
 
