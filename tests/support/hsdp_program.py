@@ -98,8 +98,12 @@ class Rank(Training):
         self.job = papilio.attach(self.model, self.optimizer, self.scheduler, **program.options)
         for owner, name in ((Draft, "_write_part"), (Received, "write")):
             self.fault_in(owner, name)
-        self.model[1].register_forward_hook(lambda *_: self.fault("forward"))
+        self.model[1].register_forward_hook(self.on_forward)
         self.model[1][1].register_full_backward_pre_hook(lambda *_: self.fault("backward"))
+
+    def on_forward(self, *_):
+        if torch.is_grad_enabled():  # after a death in an evaluation, its loss is an estimate
+            self.fault("forward")
 
     def fault_in(self, owner, name):
         def method(*arguments, original=getattr(owner, name)):  # noqa: B008
