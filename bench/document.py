@@ -128,7 +128,7 @@ _WEAKNESSES = """## Where Papilio is slower
 - **Small tensors.** [MPI](#blocking-all-reduce) is faster for blocking all-reduces of a few KiB,
   and in some cases up to 256 KiB. At these sizes, torch's overhead alone is a large part of an MPI
   call's time.
-- **Asynchronous calls.** [MPI](#asynchronous-all-reduce) is faster at 1 MiB. Such a call
+- **Asynchronous calls.** [MPI](#asynchronous-all-reduce) is usually faster at 1 MiB. Such a call
   passes from the caller to the engine, to the thread that completes its future, and back.
 - **TCP without socket threads.** One thread of a rank then does all the copies, sums and socket
   calls, whereas Gloo divides them among three. That thread is [busier than any of
