@@ -60,6 +60,10 @@ void launchAll(const std::vector<Launch>& launches) {
                            kernel();
                            --communicator.queued;
                          });
+    if (stand_in::takeFault("launch") == "load") {
+      stand_in::binding().device = launch.stream->device;  // this may be a new thread
+      machine().stall();
+    }
     --communicator.launching;
   }
 }

@@ -58,6 +58,11 @@ def hang_in_next_abort():
     _library.standInSpoil(b"abort", b"hang", 0)
 
 
+def load_in_next_launch():
+    """NCCL's next launch queues its kernel, and is then blocked by the loading of another one."""
+    _library.standInSpoil(b"launch", b"load", 0)
+
+
 def set_kernel_wait(seconds):
     """Each kernel of Papilio or NCCL then waits so long, as it does for free multiprocessors."""
     _library.standInSetKernelWait(ctypes.c_double(seconds))

@@ -30,6 +30,7 @@ class DeviceOp {
 
   c10::Device device() const { return device_; }
   Duration limit() const { return limit_; }  // the rank exits if its device is blocked for longer
+  std::shared_ptr<const Watchdog> watchdog() const { return watchdog_; }
   Staged& staged() { return staged_; }
 
   // Makes the device that of the calling thread, which must be one of Papilio's.

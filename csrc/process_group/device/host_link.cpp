@@ -27,6 +27,10 @@ std::atomic<int> self_test_timeouts{0};
 // A GPU that is busy with the program's work also makes a self-test time out.
 constexpr int kMostSelfTestTimeouts = 3;
 
+SelfTestFailed selfTestTimeout(Duration limit) {
+  return {c10::str("a sum of its self-test did not end within ", toSeconds(limit), " s"), false};
+}
+
 }  // namespace
 
 Time steadyNow() { return Time{std::chrono::steady_clock::now().time_since_epoch()}; }
@@ -53,7 +57,8 @@ class HostLink::Limits {
   // A sum that hangs can block the whole GPU, so it is aborted before the watchdog ends the rank.
   void setGpuLimit(Duration limit) { blocking_limit_ = limit / 2; }
 
-  Duration require(const ContributorSet& peers, Duration waited, Communicator::Phase phase) {
+  Duration require(const ContributorSet& peers, const Watchdog& watchdog, Duration waited,
+                   Communicator::Phase phase) {
     std::unique_lock lock(mutex_);
     const auto group = group_.lock();
     const Duration patience = patience_;
@@ -63,15 +68,19 @@ class HostLink::Limits {
       const auto lost = peers - liveRanks(*group);
       TORCH_CHECK(lost.empty(), "rank ", fault::listed(lost), " was lost");
     }
-    if (phase == Communicator::Phase::first_launch) return kLeastStartLimit;  // see pollStarted()
+    if (phase == Communicator::Phase::first_launch) {
+      // This launch includes the start, which pollStarted() limits. Its sum may already hang and
+      // keep the launch from returning, and then only the blocked GPU shows the difference.
+      if (watchdog.isHalfwayToExit()) throw selfTestTimeout(blocking_limit);
+      return kLeastStartLimit;
+    }
     if (phase != Communicator::Phase::call) {
       const Duration limit =
           phase == Communicator::Phase::test_launch
               ? blocking_limit
               : std::min(std::max(kLeastSelfTestLimit, patience), blocking_limit);
       if (waited < limit) return limit - waited;
-      throw SelfTestFailed(
-          c10::str("a sum of its self-test did not end within ", toSeconds(limit), " s"), false);
+      throw selfTestTimeout(limit);
     }
     // A call must end before ranks that wait in the next vote consider this one late.
     TORCH_CHECK(waited < patience / 2, "a sum took more than half of patience (",
@@ -148,8 +157,9 @@ void HostLink::follow(const fault::HostPlan& plan, Seq vote, DeviceOp& op) {
         return make(name, key, static_cast<int>(rank), static_cast<int>(size));
       },
       op.device(), op.staged().onDevice().numel(), config_.slices,
-      [limits = limits_, peers = plan.ranks](Duration waited, Communicator::Phase phase) {
-        return limits->require(peers, waited, phase);
+      [limits = limits_, peers = plan.ranks, watchdog = op.watchdog()](Duration waited,
+                                                                       Communicator::Phase phase) {
+        return limits->require(peers, *watchdog, waited, phase);
       }});
 }
 

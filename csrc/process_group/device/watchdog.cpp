@@ -166,6 +166,12 @@ void Watchdog::guard(c10::Device device, const char* what, Duration limit,
   state_->guard({device, what, limit}, work);
 }
 
+bool Watchdog::isHalfwayToExit() const {
+  const std::lock_guard lock(state_->mutex);
+  return std::ranges::any_of(state_->waits,
+                             [](const State::Wait& wait) { return wait.spent > wait.limit / 2; });
+}
+
 void Watchdog::stop() {
   std::unique_lock lock(state_->mutex);
   state_->stopping = true;

@@ -28,6 +28,8 @@ class Watchdog {
   // Runs `work`, which waits for the device. The process ends if it throws or exceeds `limit`.
   void guard(c10::Device device, const char* what, Duration limit,
              const std::function<void()>& work);
+  // Returns whether some wait for a device has used up half of its limit.
+  bool isHalfwayToExit() const;
   // Ends the probes, which must not outlive CUDA.
   void stop();
 

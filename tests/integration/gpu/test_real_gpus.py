@@ -96,7 +96,19 @@ def test_a_self_test_that_times_out_is_repeated():
         # A kernel's first launch waits for the one that hangs.
         assert ranks.run("result = torch.zeros(1, device='cuda').cosh().item()") == [1, 1]
         ranks.reach("host_backend")
-        await_line(ranks[1], "did not end within 4 s. Tensors go through host memory until")
+        # The limit is longer if that wait has begun before NCCL's launch has returned.
+        await_line(ranks[1], "a sum of its self-test did not end within")
+        assert lines_with(ranks[1], "Tensors go through host memory until")
+
+
+def test_a_first_sum_that_hangs_and_blocks_its_own_launch_does_not_end_the_rank():
+    with OnGpus(2, SHORT_LIMITS + ", gpu_timeout=10.0") as ranks:
+        ranks[1].run("import stand_in; stand_in.spoil_nccl('hang')")
+        ranks[1].run("import stand_in; stand_in.load_in_next_launch()")
+        ranks.reach("host_backend")
+        await_line(ranks[1], "did not end within 5 s. Tensors go through host memory until")
+        assert ranks.counts("nccl_faults", [1]) == [1]
+        require_whole(ranks.reduced("1"))
 
 
 @pytest.mark.nightly
