@@ -75,24 +75,22 @@ def test_a_gpu_that_is_busy_for_longer_than_the_patience_does_not_disturb_the_st
         assert ranks.counts("kernels_without_priority") == [0, 0]
 
 
-def hang_in_the_self_tests(count):
-    """Returns once the last of them has been launched."""
+def hang_in_the_self_test():
+    """Returns once its first sum has been launched."""
     import stand_in
 
     tensor = torch.ones(1 << 17).cuda()
     faults = torch.zeros(1)
-    armed = 0
-    while faults < count:
-        if dist.get_rank() == 1 and faults == armed:
-            stand_in.spoil_nccl("hang")
-            armed += 1
+    if dist.get_rank() == 1:
+        stand_in.spoil_nccl("hang")
+    while faults == 0:
         dist.all_reduce(tensor, dist.ReduceOp.AVG)
         dist.all_reduce(faults.fill_(stand_in.counts()["nccl_faults"]), dist.ReduceOp.MAX)
 
 
 def test_a_self_test_that_times_out_is_repeated():
     with OnGpus(2, SHORT_LIMITS) as ranks:
-        ranks.apply(hang_in_the_self_tests, 1)
+        ranks.apply(hang_in_the_self_test)
         # A kernel's first launch waits for the one that hangs.
         assert ranks.run("result = torch.zeros(1, device='cuda').cosh().item()") == [1, 1]
         ranks.reach("host_backend")
@@ -114,14 +112,16 @@ def test_a_first_sum_that_hangs_and_blocks_its_own_launch_does_not_end_the_rank(
 @pytest.mark.nightly
 def test_the_third_timeout_of_a_self_test_disables_nccl():
     with OnGpus(2, SHORT_LIMITS) as ranks:
-        ranks.apply(hang_in_the_self_tests, 3)
 
         def has_given_up():
+            ranks[1].run("import stand_in; stand_in.spoil_nccl('hang')")
             require_whole(answers := ranks.reduced("1"))
             assert paths(answers) == {"staging"}
             return any(lines_with(rank, "from now on") for rank in ranks)
 
-        wait_until(has_given_up, LIMIT)
+        wait_until(has_given_up, 2 * LIMIT)
+        # A rank does not count a timeout that its peer has reported in an earlier vote.
+        assert ranks.counts("nccl_faults")[1] in (3, 4, 5)
 
 
 def test_an_abort_that_never_returns_does_not_stop_the_job():
