@@ -94,6 +94,10 @@ def outcome(size, *arguments):
                 results[rank] = rank.result()
             except RankDied:
                 assert rank.wait() == -signal.SIGKILL
+            except AssertionError as error:
+                # The rank that reports an error is often only waiting for the one at fault.
+                logs = "".join(line for peer in ranks for line in peer.errors)
+                raise AssertionError(f"{error}\nThe logs of all ranks:\n{logs}") from None
         survivor, missing = results.popitem()
         assert all(other == missing for other in results.values())
         wait_until(lambda: any(" lost while " in line for line in survivor.errors))
