@@ -58,10 +58,15 @@ class DeadlyData:
         with handoff.changed:
             data.set_attempt(attempt)
             handoff.call()
-            handoff.changed.wait_for(
-                lambda: data.announced == attempt or handoff.outcome,
-                self._job.settings.busy_timeout / 2,  # the ranks of its host wait for this one
-            )
+            data.is_announcing = True
+            handoff.changed.notify_all()
+            try:
+                handoff.changed.wait_for(
+                    lambda: data.announced == attempt or handoff.outcome,
+                    self._job.settings.busy_timeout / 2,  # the ranks of its host wait for this one
+                )
+            finally:
+                data.is_announcing = False
 
     # The rounds' thread calls these.
 

@@ -161,13 +161,17 @@ class Rounds(threading.Thread):
     def _round(self) -> Result | None:
         handoff, rank = self._handoff, self._membership.rank
         self._miners.open_round()
+
+        def is_wait_over() -> bool:
+            # A step that is not yet announced cannot begin before this round has ended.
+            if handoff.data.is_announcing and handoff.data.announced != handoff.data.attempt:
+                return True
+            return bool(handoff.offer or handoff.closed or handoff.replays or handoff.exits)
+
         with handoff.changed:
             handoff.ask(True)
             handoff.changed.notify_all()
-            handoff.changed.wait_for(
-                lambda: handoff.offer or handoff.closed or handoff.replays or handoff.exits,
-                self._grace(),
-            )
+            handoff.changed.wait_for(is_wait_over, self._grace())
             offer, last = handoff.begin_round()
         if (result := self._averaging.run(offer, last, self._miners.collect())) is None:
             return None

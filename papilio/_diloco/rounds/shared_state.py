@@ -43,6 +43,7 @@ class DataState:
         self.audited: Spans = []  # the units that an audit may need
         self.attempt: Attempt | None = None
         self.announced: Attempt | None = None  # as the other members know it
+        self.is_announcing = False  # the training thread waits for the next meeting
 
     @property
     def has_unit(self) -> bool:
