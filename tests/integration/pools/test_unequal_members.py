@@ -165,6 +165,7 @@ def test_a_resume_at_sample_ten_million_does_not_read_from_the_start(tmp_path, k
 
 
 def test_a_member_downloads_a_frozen_copy_and_repeats_the_rounds_that_it_has_missed(tmp_path):
+    (tmp_path / "rounds").touch()  # the download may begin before the first round
     source = f"""
 import cluster, pathlib
 from papilio._job.transfer import early
