@@ -5,9 +5,28 @@ from unittest import mock
 
 import fake_state
 import simulated_job
+import virtual_time
+from fake_group import PATIENCE
 from simulated_job import Plan
 
+from papilio._diloco.rounds import member
+from papilio._diloco.rounds.handoff import Handoff
+
 _RESTART = 0.3  # seconds
+
+
+class _TimedHandoff(Handoff):
+    """All steps are short here, so a round that waits for its whole grace has stalled."""
+
+    def ask(self, asked):
+        self._asked_at = virtual_time.now()
+        super().ask(asked)
+
+    def begin_round(self):
+        process = virtual_time.current_host()
+        waited = virtual_time.now() - self._asked_at
+        process.world.require(waited < PATIENCE, "a round waits in vain for its own member")
+        return super().begin_round()
 
 
 class _Process(simulated_job.Process):
@@ -57,5 +76,8 @@ class _World(simulated_job.World):
 
 def simulate(seeds):
     """Returns the failures of these jobs. It needs the fakes."""
-    with mock.patch.object(simulated_job, "Process", _Process):
+    with (
+        mock.patch.object(simulated_job, "Process", _Process),
+        mock.patch.object(member, "Handoff", _TimedHandoff),
+    ):
         return [f"seed {seed}: {failure}" for seed in seeds for failure in _World(seed).run()[:1]]

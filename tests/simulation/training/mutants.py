@@ -195,3 +195,11 @@ def deadly_samples_with_and_without_skips(seeds):
         with _disabled("_diloco.rules.suspects:Suspects.on_attempts", "if attempt:", "if False:"):
             without = deadly_job.simulate(seeds[:1])
         return deadly_job.simulate(seeds), without
+
+
+def announced_steps_with_and_without_stalls(seeds):
+    """Returns the failures of these jobs, and those if a round waits for an unannounced step."""
+    with simulated_job.fakes():
+        with _disabled("_diloco.rounds.rounds:Rounds._round", "handoff.data.is_announcing", "0"):
+            without = deadly_job.simulate(seeds)
+        return deadly_job.simulate(seeds), without

@@ -17,3 +17,14 @@ def test_three_members_die_and_all_other_batches_count_once(count):
         ((failures, without),) = ranks.apply(simulate, count, timeout=280)
     assert not failures
     assert without == ["seed 0: the sample kills a fourth member"]
+
+
+def simulate_announcements(seed):
+    return mutants.announced_steps_with_and_without_stalls([seed])
+
+
+def test_a_round_does_not_wait_for_a_step_that_waits_for_the_next_meeting():
+    with Cluster(1, init=False) as ranks:
+        ((failures, without),) = ranks.apply(simulate_announcements, 66, timeout=60)
+    assert not failures
+    assert without == ["seed 66: a round waits in vain for its own member"]
