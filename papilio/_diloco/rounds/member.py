@@ -1,6 +1,7 @@
 """The training thread's part: between two steps, it merges results and offers its progress."""
 
 import threading
+import time
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -27,6 +28,13 @@ class _Readiness(NamedTuple):
     trained: bool
     blocked: bool
     trial: bool
+
+
+def _begins_soon(thread: threading.Thread) -> bool:
+    deadline = time.monotonic() + _EXIT
+    while not thread.is_alive() and time.monotonic() < deadline:
+        time.sleep(_POLL)
+    return thread.is_alive()
 
 
 class Member:
@@ -65,7 +73,12 @@ class Member:
         with self.handoff.changed:  # the thread begins with this lock
             self.handoff.resume()
             self._thread = self.role.new_thread(self.handoff, self._place)
-            self._thread.start()
+            try:
+                self._thread.start()
+            except BaseException:  # Ctrl-C can arrive before or after the thread is created
+                if not _begins_soon(self._thread):
+                    self._thread = None
+                raise
             self._job.group.reserve_for(self._thread.ident)
 
     def _reclaim_group(self) -> None:

@@ -11,6 +11,7 @@ import pathlib
 import random
 import signal
 import sys
+import threading
 import time
 
 import torch
@@ -116,6 +117,28 @@ class Counter(nn.Module):
         return -(chosen[0] + tag * chosen[1])
 
 
+def interrupt_next_start(role, moment):
+    """Ctrl-C arrives "before" or "after" start() has created the thread of the rounds."""
+    new_thread = role.new_thread
+
+    def interrupted_thread(*arguments):
+        role.new_thread = new_thread
+        thread = new_thread(*arguments)
+        real_start = thread.start
+
+        def start():
+            if moment == "after":
+                timer = threading.Timer(1.0, real_start)  # input: a thread that begins slowly
+                timer.daemon = True
+                timer.start()
+            signal.raise_signal(signal.SIGINT)
+
+        thread.start = start
+        return thread
+
+    role.new_thread = interrupted_thread
+
+
 def train(settings):
     odd, accumulate = settings.get("odd"), settings["accumulate"]
     torch.manual_seed(settings["seed"])
@@ -156,6 +179,8 @@ def train(settings):
                 if job.step == settings.get("interrupted_in_lock_at"):
                     job._member.handoff.changed.acquire()
                     signal.raise_signal(signal.SIGINT)
+                if job.step == 1 and (moment := settings.get("interrupted_in_start")):
+                    interrupt_next_start(job._member.role, moment)
                 seconds = HELD if hold.exists() else settings["seconds"]
                 time.sleep(seconds)  # input: stands for the computation
         if settings.get("collectives"):

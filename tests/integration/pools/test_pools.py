@@ -25,6 +25,16 @@ def test_the_last_member_saves_if_ctrl_c_arrives_while_it_takes_a_lock(tmp_path)
         assert 0 < max(owner.saved_steps()) < 20
 
 
+@pytest.mark.parametrize("moment", tiers.cases(["after", "before"], ci=["after"]))
+def test_a_member_exits_cleanly_if_ctrl_c_arrives_while_its_thread_starts(moment, tmp_path):
+    with Pool(tmp_path, diloco=True) as pool:
+        pool.release()
+        owner = pool.owner.start(interrupted_in_start=moment, seconds=0.02)
+        owner.ends()
+        assert "after Ctrl-C" in owner.said and owner.saved_steps()
+        assert "Traceback" not in owner.said and "cannot join" not in owner.said
+
+
 @pytest.mark.nightly
 def test_a_newer_checkpoint_that_turns_up_late_is_named_and_kept(tmp_path):
     with Pool(tmp_path, diloco=True) as pool:
