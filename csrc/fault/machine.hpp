@@ -156,6 +156,10 @@ class Machine {
     return core_.mine(seq)->nextHop(chunk);
   }
   double paceTo(Rank to, Seq seq) const;  // see LinkPlan::pace()
+  // A rank that is gone here remains a live member until the coordinator has decided.
+  bool awaitsEviction(Rank rank) const {
+    return !core_.out() && members_.gone(rank) && core_.liveMembers().in().contains(rank);
+  }
   const protocol::Relays& relays() const { return core_.liveMembers().relays(); }
   // Does the local tensor still hold this rank's input of the chunk? (Nothing was written to it.)
   bool holdsInput(Seq seq, ChunkIndex chunk) const;

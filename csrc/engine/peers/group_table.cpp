@@ -100,7 +100,9 @@ void GroupTable::onJoin(PeerLink& peer, GroupId id, const msg::Join& join) {
     context_.count("rejected.join");
     return;
   }
-  if (found->machine().members().gone(*rank)) {
+  // Until the eviction, a goodbye to that rank alone would give it other live members than the
+  // rest.
+  if (found->machine().members().gone(*rank) && !found->machine().awaitsEviction(*rank)) {
     // It comes too late: the others have given it up, and it must not wait for them.
     sayLeave(peer, id, true);
     return;

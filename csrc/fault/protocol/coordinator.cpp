@@ -243,8 +243,21 @@ void Machine::judgeItself(Time now) {
   if (decision.ranks.contains(members_.me())) evict(now, decision, newest);
 }
 
+// A rank gives up a peer whose host is silent. If the network heals before that peer does the same,
+// only one end ever reports the loss. Returns the ranks whose reports have lasted.
+ContributorSet Machine::trackLosses(Time now, const Poll& poll) {
+  ContributorSet lasting;
+  for (const auto& [rank, status] : poll.of) {
+    Peer& peer = peers_[rank.value];
+    if (std::exchange(peer.reported_lost, status.lost) != status.lost) peer.reported_since = now;
+    if (now - peer.reported_since >= silence()) lasting.insert(rank);
+  }
+  return PAPILIO_MUTANT(one_end_of_a_lost_link_suffices) ? ContributorSet{} : lasting;
+}
+
 void Machine::decide(Time now) {
   Poll poll = pollAt(now, fresh_);
+  poll.lasting_losses = trackLosses(now, poll);
   bool all = true;
   ContributorSet elsewhere;
   ContributorSet heard;  // by others: then it is this rank whose link is slow, or cut

@@ -94,7 +94,7 @@ ContributorSet atBadLinks(const Poll& poll, Seq seq) {
     const Status& lacks = poll.of.at(a);
     (lacks.lost & there).forEach([&](Rank b) {  // b may have answered, and ended since
       pairs.emplace(std::minmax(a, b));
-      sure = sure || poll.of.at(b).lost.contains(a);
+      sure = sure || poll.of.at(b).lost.contains(a) || poll.lasting_losses.contains(a);
     });
     if (!standstill) continue;
     onTheWay(poll, seq, lacks).forEach([&](Rank b) {
@@ -291,6 +291,7 @@ Out judge(const Poll& poll) {
   miners.forEach([&](Rank rank) { members.remove(rank, Reason::left); });
   Poll validators{members, poll.of, {}, {}, poll.patience, poll.returns, poll.hosts};
   validators.returned = poll.returned;
+  validators.lasting_losses = poll.lasting_losses;
   std::erase_if(validators.of, [&](const auto& one) { return miners.contains(one.first); });
   for (auto& [rank, status] : validators.of) {
     if (status.in != poll.members.in()) return {};

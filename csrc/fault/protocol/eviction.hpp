@@ -27,6 +27,8 @@ struct Poll {
   // could continue with them.
   std::map<Rank, ContributorSet> unknown_to{};
   ContributorSet returned{};  // see outvoted()
+  // These have reported the same lost peers for so long that a peer which still replies is alive.
+  ContributorSet lasting_losses{};
 };
 
 // The oldest round that somebody waits in; 0: nobody waits. Miners count only if no validator

@@ -134,6 +134,8 @@ class Machine {
     std::uint32_t damaged = 0;  // messages from it, one after the other
     Duration awaited{};  // for so long the oldest open round has waited for it, and few others
     ContributorSet unknown{};  // evicted ranks that may live, until it confirms their eviction
+    ContributorSet reported_lost{};  // in its replies to this coordinator
+    Time reported_since{};
     bool lost() const { return reach >= Reach::lost; }
   };
   using Key = std::pair<Seq, SchemaHash>;
@@ -175,6 +177,7 @@ class Machine {
   Ask owed(Time now) const;
   void ask(Time now);
   void judgeItself(Time now);
+  ContributorSet trackLosses(Time now, const Poll& poll);
   void decide(Time now);
   void evict(Time now, const Out& decision, const Poll& poll);
   Duration step() const { return settings_.patience / 5; }

@@ -86,6 +86,13 @@ void World::freeze(Rank rank, Duration length) {
   });
 }
 
+void World::giveUp(Rank rank, Rank peer) {
+  guilty_.insert(peer);
+  withhold(rank, peer);
+  say(rank, "gives up " + std::to_string(peer.value));
+  on(rank, [this, rank, peer] { nodes_[rank.value].machine->onLost(clock(rank), peer); });
+}
+
 void World::away(Rank rank, Duration length) {
   if (job_.returns) guilty_.insert(rank);
   nodes_[rank.value].pause = length;

@@ -74,6 +74,28 @@ TEST(Scenario, WhoIsBackInTimeStays) {
   for (std::uint32_t r = 0; r < 4; ++r) EXPECT_TRUE(world.in(Rank{r}));
 }
 
+// A long partition has ended, and only one end of a link has given up the other.
+TEST(Scenario, ALinkThatOneEndHasLostCostsOneOfItsEnds) {
+  for (std::uint64_t seed = 0; seed < 240; ++seed) {
+    const Rank rank{static_cast<std::uint32_t>(seed % 4)};
+    const Rank peer{static_cast<std::uint32_t>((rank.value + 1 + seed / 4 % 3) % 4)};
+    Job job = four(true);
+    job.views = seed / 12 % 2 == 0;
+    job.mixed = seed / 24 % 2 == 0;
+    World world(job, seed);
+    world.after(20ms, [&] { world.giveUp(rank, peer); });
+    world.run();
+    SCOPED_TRACE("seed " + std::to_string(seed));
+    expectGood(world);
+    for (std::uint32_t r = 0; r < 4; ++r) {
+      if (Rank{r} == rank || Rank{r} == peer) continue;
+      EXPECT_TRUE(world.in(Rank{r}));
+      EXPECT_LT(world.longest(Rank{r}), 2 * job.patience);
+    }
+    EXPECT_NE(world.in(rank), world.in(peer));
+  }
+}
+
 TEST(Scenario, WhoAnswersIsWaitedFor) {
   World world(four(), 5);
   world.after(20ms, [&] { world.away(Rank{2}, 30s); });

@@ -52,6 +52,8 @@ class World {
   void abort(Rank rank);  // it ends what it is in, and leaves soon
   // Nothing gets through in that direction; a connection breaks after a while.
   void block(Rank from, Rank to, Duration length, bool data_alone = false);
+  // The rank takes its peer for lost and sends it no more data, but the connection still works.
+  void giveUp(Rank rank, Rank peer);
   void away(Rank rank, Duration length);  // its script does something else
   void excuse(Rank rank, Duration length);
   void expel(Rank by, const ContributorSet& ranks);

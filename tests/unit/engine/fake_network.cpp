@@ -102,6 +102,15 @@ void FakeNetwork::holdControl(std::size_t from, std::size_t to, bool on) {
   flushControl();
 }
 
+void FakeNetwork::silenceHost(std::size_t node, std::size_t peer, bool on) {
+  std::lock_guard lock(mutex_);
+  if (on) {
+    silent_hosts_.insert({node, peer});
+  } else {
+    silent_hosts_.erase({node, peer});
+  }
+}
+
 void FakeNetwork::framesByTransport(double share) {
   std::lock_guard lock(mutex_);
   transport_share_ = share;

@@ -42,6 +42,9 @@ class FakeNetwork {
   void holdNothing() { holds_ = false; }
   // Holds the control frames of one direction until they are released, so that data overtakes them.
   void holdControl(std::size_t from, std::size_t to, bool on = true);
+  // The node's kernel reports that the peer's host has been silent for long, and the pings between
+  // the two are lost.
+  void silenceHost(std::size_t node, std::size_t peer, bool on = true);
   // That share of the control frames goes by the transport, drawn by chance.
   void framesByTransport(double share);
   // The transport breaks, the process lives.
@@ -114,6 +117,7 @@ class FakeNetwork {
   std::atomic<bool> holds_{true};
   std::set<std::pair<std::size_t, std::size_t>> detours_;
   std::set<std::pair<std::size_t, std::size_t>> held_control_;
+  std::set<std::pair<std::size_t, std::size_t>> silent_hosts_;
   std::function<int(Message)> filter_;
   std::string fail_open_;
 };

@@ -73,6 +73,7 @@ class FakeControl final : public ControlPlane {
   void onEnded(PeerId, const std::string&) override {}
   // Answered by the other's thread, unless that stands still.
   void ping(PeerId peer, const TransportNote& note) override;
+  Duration hostSilence(PeerId peer) const override;
   void shutdown(std::uint32_t limit_ms) override;
   void watch(int) override {}
   void wait(Duration max) override { sleep(max, true); }

@@ -152,10 +152,20 @@ bool FakeControl::send(PeerId peer, std::span<const std::byte> frame) {
   return false;
 }
 
+Duration FakeControl::hostSilence(PeerId peer) const {
+  std::lock_guard lock(network_.mutex_);
+  for (const auto& [index, id] : node_->peers) {
+    if (id == peer && network_.silent_hosts_.contains({node_->index, index})) return 1h;
+  }
+  return {};
+}
+
 void FakeControl::ping(PeerId peer, const TransportNote& note) {
   std::lock_guard lock(network_.mutex_);
   for (const auto& [index, id] : node_->peers) {
     if (id != peer || !node_->up.contains(index) || node_->dead) continue;
+    const auto& silent = network_.silent_hosts_;
+    if (silent.contains({node_->index, index}) || silent.contains({index, node_->index})) return;
     FakeNode& other = *network_.nodes_[index];
     const auto here = other.peers.find(node_->index);
     if (here == other.peers.end()) return;

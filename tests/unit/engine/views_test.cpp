@@ -1,6 +1,7 @@
 // Views: slots without a process, boundaries that wait for a decision, and who comes too late.
 #include <gtest/gtest.h>
 
+#include <algorithm>
 #include <thread>
 
 #include "engine/cluster.hpp"
@@ -127,6 +128,38 @@ TEST(Views, WhoComesTooLateIsToldToLeave) {
   auto second = cluster.engines[1]->createGroup(cluster.configFor(80, 1, nodes));
   EXPECT_TRUE(eventually([&] { return second->peers()[0].state == fault::PeerState::left; }));
   EXPECT_EQ(second->boundary().kind, Boundary::Kind::expelled);
+}
+
+// After a partition, TCP resumes the connections one by one, so a view can begin without one.
+TEST(Views, ALinkThatResumesAfterTheViewHasBegunCostsOneOfItsEnds) {
+  for (const auto& [node, peer] : {std::pair<std::size_t, std::size_t>{0, 2}, {2, 1}}) {
+    Cluster cluster(3);
+    cluster.network.holdControl(peer, node);
+    cluster.network.silenceHost(node, peer);
+    std::vector<std::shared_ptr<Group>> groups;
+    for (std::uint32_t r = 0; r < 3; ++r) {
+      auto config = cluster.configFor(80, r, {0, 1, 2});
+      config.options = hasty();
+      groups.push_back(cluster.engines[r]->createGroup(std::move(config)));
+    }
+    const auto state = [&] { return groups[node]->peers()[peer].state; };
+    ASSERT_TRUE(eventually([&] { return state() == fault::PeerState::dead; }));
+    cluster.network.silenceHost(node, peer, false);
+    cluster.network.holdControl(peer, node, false);
+    std::vector<std::vector<float>> tensors;
+    std::vector<Pending> pending;
+    for (const float value : {2.0F, 4.0F, 9.0F}) tensors.emplace_back(300'000, value);
+    for (std::uint32_t r = 0; r < 3; ++r) {
+      pending.push_back(allreduce(*groups[r], tensors[r], tolerant(300'000)));
+    }
+    EXPECT_EQ(get(pending[2]).error.kind, fault::ErrorKind::evicted);
+    EXPECT_FALSE(get(pending[0]).error);
+    EXPECT_FALSE(get(pending[1]).error);
+    EXPECT_EQ(tensors[0], tensors[1]);
+    // A chunk that was reduced before the eviction keeps the data of rank 2.
+    const auto is_mean = [](float value) { return value == 3.0F || value == 5.0F; };
+    EXPECT_TRUE(std::ranges::all_of(tensors[0], is_mean));
+  }
 }
 
 // The others have waited for it, gone on to a further view, and left nothing behind.
