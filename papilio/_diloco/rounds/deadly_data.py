@@ -47,6 +47,9 @@ class DeadlyData:
     def is_suspect(self, unit: int) -> bool:
         return not self._job.is_miner and self._suspects.needs_announcement(unit)
 
+    def may_prefetch(self, unit: int, own: Spans) -> bool:
+        return self._job.is_miner or self._suspects.may_prefetch(unit, own)
+
     def gaps_in(self, shard: int) -> Spans:
         return [] if self._job.is_miner else self._suspects.gaps.get(shard, [])
 

@@ -65,7 +65,10 @@ class UnitDealer:
         """A worker that died in advance would put the blame on another batch."""
         size = self._shares.size
         units = range(item // size, (item + self._source.unit - 1) // size + 1)
-        return not any(map(self._deadly_data.is_suspect, units))
+        own = self._shares.held.get(self._rank, [])
+        if self._same:  # this rank may load the units of another one
+            own = [(units.start, units.stop)]
+        return all(self._deadly_data.may_prefetch(unit, own) for unit in units)
 
     def _items_of(self, units: list[int]) -> list[int]:
         size = self._shares.size

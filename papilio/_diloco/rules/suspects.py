@@ -40,6 +40,12 @@ class Suspects(Record):
     def needs_announcement(self, unit: int) -> bool:
         return any(start <= unit < stop for start, stop in self.twice)
 
+    def may_prefetch(self, unit: int, own: Spans) -> bool:
+        """Only the loss of a member that holds a unit counts against it. After a first loss, the
+        others therefore stay within their ``own`` units."""
+        is_own = any(start <= unit < stop for start, stop in own)
+        return (is_own or not self.once) and not self.needs_announcement(unit)
+
     def is_searching(self, shares: Shares) -> bool:
         return bool(self.attempts or (self.twice and common(self.twice, shares.remaining())))
 
