@@ -217,6 +217,9 @@ Out judgeMiners(const Poll& poll, const Poll& validators) {
   const Seq seq = stuckAt(poll);
   const bool all_there = seq != Seq{} && allHaveCome(validators, seq);
   const auto calls = callsAt(validators, seq);
+  // A miner's reply may predate the results of a validator that has just arrived.
+  const bool has_rested = std::ranges::all_of(
+      validators.of, [&](const auto& entry) { return 2 * entry.second.waited >= poll.patience; });
   std::map<Reason, ContributorSet> found;
   (who(poll) & poll.members.miners()).forEach([&](Rank miner) {
     const Status& its = poll.of.at(miner);
@@ -228,7 +231,7 @@ Out judgeMiners(const Poll& poll, const Poll& validators) {
     if (its.about == seq && !calls.empty() && its.shape != calls.begin()->second) {
       found[Reason::schema].insert(miner);
     }
-    const bool left_behind = its.stuck == seq && stuckAt(validators) == Seq{} &&
+    const bool left_behind = its.stuck == seq && stuckAt(validators) == Seq{} && has_rested &&
                              its.waited >= kLinkPatience * poll.patience;
     if (left_behind) found[Reason::unreachable].insert(miner);
   });

@@ -150,6 +150,14 @@ TEST(Random, NobodyGoesForOneThatWakes) {
   }
 }
 
+// A validator was busy for several patiences, and its results are still on their way.
+TEST(Random, AMinerThatHasWaitedForABusyValidatorStays) {
+  for (const std::uint64_t seed : {5000063, 5000103, 5003291, 5003603}) {
+    const Played played = play(seed, false, false, false, true);
+    for (const auto& what : played.world->violations()) ADD_FAILURE() << seed << ": " << what;
+  }
+}
+
 // The coordinator's link delays its evictions, or the replies on which they are based.
 TEST(Random, ACoordinatorThatIsCutOffStepByStepDoesNotGoOnAlone) {
   for (const std::uint64_t seed : {292, 8812}) {
