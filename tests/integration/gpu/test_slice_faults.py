@@ -165,7 +165,9 @@ def test_a_fault_in_a_batch_spoils_none_of_its_calls(two_hosts, fault):
         else:
             assert ranks.gpu_stats("corrupt") == [1] * 4
     assert all(len({answer["crc"] for answer in answers}) == 1 for answers in calls)
-    assert paths(calls[0]) == {"host_backend"}
+    # The next batch runs during the vote on the first, so the victim may die before it has voted.
+    is_repeated = fault == "kill" and paths(calls[0]) == {"hierarchical"}
+    assert is_repeated or paths(calls[0]) == {"host_backend"}
     assert contributors(calls[-1][0]["report"]) == {tuple(alive)}
 
 
