@@ -224,8 +224,9 @@ void Machine::onPeerGone(Time now, Rank rank, Reason reason, const std::string& 
   evidence_[rank] = evidence;
   if (core_.out()) return goOnWithout(rank, reason, evidence);
   if (reason == Reason::left) return core_.onGone(now, rank, reason);
-  if (reason == Reason::dead) {  // of one on this host all has been read
-    return core_.near(rank) ? core_.onGone(now, rank, reason) : core_.onEnded(now, rank);
+  if (reason == Reason::dead) {
+    const bool has_read_all = core_.near(rank) && !awaitsEviction(rank);
+    return has_read_all ? core_.onGone(now, rank, reason) : core_.onEnded(now, rank);
   }
   core_.onLost(now, rank);
   goOnWithout(rank, reason, evidence);

@@ -100,8 +100,7 @@ void GroupTable::onJoin(PeerLink& peer, GroupId id, const msg::Join& join) {
     context_.count("rejected.join");
     return;
   }
-  // Until the eviction, a goodbye to that rank alone would give it other live members than the
-  // rest.
+  // Before the eviction, a goodbye to that rank alone would make the live members differ.
   if (found->machine().members().gone(*rank) && !found->machine().awaitsEviction(*rank)) {
     // It comes too late: the others have given it up, and it must not wait for them.
     sayLeave(peer, id, true);
@@ -169,7 +168,11 @@ void GroupTable::removeGroup(GroupId id) {
 }
 
 void GroupTable::onLost(PeerLink& peer, Reason reason, const std::string& detail, bool certain) {
-  if (peer.state == PeerLink::State::down) return;
+  // A dying process can take long between closing its transport and its control connection. If its
+  // death were ignored then, the coordinator would wait for its reply to a poll.
+  const bool proves_death =
+      certain && reason == Reason::dead && peer.down_reason == Reason::unreachable;
+  if (peer.state == PeerLink::State::down && !proves_death) return;
   peer.markDown(reason, detail);
   for (auto& [group, joins] : pending_joins_) joins.erase(peer.id);
   std::erase_if(pending_joins_, [](const auto& entry) { return entry.second.empty(); });

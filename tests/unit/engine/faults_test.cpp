@@ -160,6 +160,21 @@ TEST(Dead, ABrokenTransportIsAnUnreachablePeer) {
   }
 }
 
+// A dying process closes its connections one by one, and a busy host can take long over that.
+TEST(Dead, ADeathThatShowsFirstAsABrokenTransportCostsNoPatience) {
+  Cluster cluster(3);
+  auto& warm = start(cluster, 100'000, {0, 1, 2});
+  for (auto& each : warm.pending) get(each);
+  cluster.network.breakTransport(0, 2);
+  ASSERT_TRUE(
+      eventually([&] { return cluster.groups[0]->peers()[2].state == fault::PeerState::dead; }));
+  cluster.network.kill(2);
+  auto& round = start(cluster, 100'000, {0, 1}, 2);
+  for (const std::uint32_t rank : {0u, 1u}) {
+    expectExplained(cluster, round, rank, get(round.pending[rank]));
+  }
+}
+
 TEST(Frozen, OneRoundCostsPatienceTheNextCostNothing) {
   Cluster cluster(3, hasty());
   auto& warm = start(cluster, 100'000, {0, 1, 2});
