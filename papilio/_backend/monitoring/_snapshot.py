@@ -52,8 +52,9 @@ def start() -> None:
         limit = struct.pack("ll", int(_PERIOD), int(_PERIOD % 1 * 1e6))
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, limit)
         _listener = listener
-        _thread = threading.Thread(target=_serve, args=(listener,), name="papilio-top", daemon=True)
-        _thread.start()
+        thread = threading.Thread(target=_serve, args=(listener,), name="papilio-top", daemon=True)
+        thread.start()
+        _thread = thread  # after Ctrl-C in start(), stop() could not join it
 
 
 def stop() -> None:
