@@ -10,7 +10,8 @@ from paths import TESTS
 
 pytestmark = pytest.mark.timeout(900)
 
-JOBS = [range(20), range(20, 400)]
+# A larger block of jobs can exceed the timeout on a busy machine.
+JOBS = [range(20), *(range(first, first + 95) for first in range(20, 400, 95))]
 FUZZED_JOBS = [range(6), range(6, 100)]
 RULES = list(PAY_MUTANTS)
 
