@@ -165,7 +165,8 @@ class Event:
 
 
 def report_from(raw: dict) -> Report:
-    return Report(**raw | {"chunks": [Chunk(*chunk) for chunk in raw["chunks"]]})
+    fields: dict = raw | {"chunks": [Chunk(*chunk) for chunk in raw["chunks"]]}
+    return Report(**fields)
 
 
 def blacklist_entry_from(raw: dict) -> BlacklistEntry:

@@ -197,7 +197,7 @@ class FaultBench(Bench):
         good = [call for call in table if call["outcome"] != "failed"]
         answers = list(seen.answers.items())
         subjects = [answer for rank, answer in answers if rank in self.subjects]
-        everything = {
+        everything: dict = {
             "per_rank": [
                 [round((end - begin) * 1e6, 1) for begin, end, *_ in answer["calls"]]
                 for _, answer in answers

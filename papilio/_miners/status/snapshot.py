@@ -106,5 +106,6 @@ def read(folder: pathlib.Path, owner: bytes) -> Snapshot | None:
         if fields.pop("format") in READABLE and fields["job"] == job_id(owner):
             tables = {k: tuple(kind(**one) for one in fields[k]) for k, kind in _TABLES.items()}
             fields["progress"] = Progress(**fields.get("progress", {}))
-            return Snapshot(**fields | tables)
+            fields.update(tables)
+            return Snapshot(**fields)
     return None
