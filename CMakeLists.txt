@@ -1,4 +1,4 @@
-cmake_minimum_required(VERSION 3.24)
+cmake_minimum_required(VERSION 4.4)
 file(STRINGS papilio/_version.py version_line REGEX "^VERSION = ")
 string(REGEX MATCH "[0-9]+\\.[0-9]+\\.[0-9]+" version "${version_line}")
 project(papilio VERSION ${version} LANGUAGES CXX)
@@ -37,8 +37,8 @@ if(PAPILIO_UCX)
   target_include_directories(papilio_ucx_transport PUBLIC "${PAPILIO_INCLUDE_ROOT}/slices")
 endif()
 papilio_module(engine DEPENDS core fault trace EXTERNAL Threads::Threads)
-# At -O2 g++ 12 vectorizes next to nothing, and no choice between two floats while it cares for
-# traps, which nobody enables; the values are the same.
+# At -O2, GCC vectorizes only the simplest loops. It vectorizes a choice between two floats only if
+# it may ignore traps, which nobody enables; the values are the same.
 set_source_files_properties(csrc/engine/kernels/kernels.cpp
                             csrc/engine/kernels/kernels_strict.cpp
                             csrc/engine/kernels/codec.cpp csrc/engine/kernels/coded_tiles.cpp

@@ -19,7 +19,7 @@ target_include_directories(papilio_stand_in PRIVATE "${folder}" "${CMAKE_SOURCE_
 target_include_directories(papilio_stand_in SYSTEM PRIVATE "${headers}")
 target_link_libraries(papilio_stand_in PRIVATE papilio_stand_in_nvml Threads::Threads
                                                ${CMAKE_DL_LIBS})
-# At -O2, g++ 12 does not vectorize these loops.
+# At -O2, GCC does not vectorize these loops.
 set_source_files_properties("${folder}/collectives.cpp" "${folder}/kernel_code.cpp"
                             PROPERTIES COMPILE_OPTIONS "-O3;-fno-trapping-math;-ffp-contract=off")
 # By this name, torch takes it for the driver too.

@@ -1,5 +1,12 @@
 # Compiler settings of every module.
-set(CMAKE_CXX_STANDARD 20)
+if(CMAKE_CXX_COMPILER_ID STREQUAL GNU AND CMAKE_CXX_COMPILER_VERSION VERSION_LESS 16)
+  message(FATAL_ERROR "Papilio needs GCC 16 or newer, but ${CMAKE_CXX_COMPILER} is GCC "
+                      "${CMAKE_CXX_COMPILER_VERSION}. Set CXX to a newer g++, and delete "
+                      "${CMAKE_BINARY_DIR}.")
+endif()
+set(CMAKE_CXX_STANDARD 23)
+# No source is a C++ module, and a source that CMake scans for imports stays out of unity builds.
+set(CMAKE_CXX_SCAN_FOR_MODULES OFF)
 set(CMAKE_CXX_STANDARD_REQUIRED ON)
 set(CMAKE_CXX_EXTENSIONS OFF)
 set(CMAKE_POSITION_INDEPENDENT_CODE ON)
@@ -43,10 +50,7 @@ if(CMAKE_CXX_COMPILER_ID STREQUAL GNU)
     add_compile_options("$<$<COMPILE_LANGUAGE:CXX>:${padded}>")
   endif()
 endif()
-# g++ 12 warns of correct code of its own standard library when it inlines (PR 105329, 105651).
-add_compile_options(-Wno-restrict -Wno-array-bounds -Wno-stringop-overflow)
 if(CMAKE_CXX_COMPILER_ID STREQUAL GNU)
-  add_compile_options(-Wno-maybe-uninitialized)  # of a moved std::variant (PR 80635)
   # The units are large, and g++ would collect its garbage from 128 MiB on.
   add_compile_options($<$<COMPILE_LANGUAGE:CXX>:--param=ggc-min-heapsize=786432>)
 endif()

@@ -67,7 +67,8 @@ class Nvrtc {
     const auto destroy = [this](void** made) { tryCall("nvrtcDestroyProgram", made); };
     const std::unique_ptr<void*, decltype(destroy)> owner(&program, destroy);
     const std::string architecture = "-arch=" + target;
-    // A fused multiply-add would round differently from the CPU.
+    // A fused multiply-add would round differently from the CPU. The kernels are C++20, because
+    // the NVRTC of some supported versions of torch knows no later standard.
     std::array options{architecture.c_str(), "--fmad=false", "-std=c++20", "-default-device"};
     if (tryCall("nvrtcCompileProgram", program, static_cast<int>(options.size()), options.data())) {
       throw slices::DeviceError("NVRTC " + version() + " could not compile the kernels: " +

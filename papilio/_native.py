@@ -26,6 +26,16 @@ _REINSTALL = (
 )
 
 
+def _remedy(error: ImportError) -> str:
+    """A compiler from outside the system brings a C++ library that the loader may not find."""
+    if "GLIBCXX_" in str(error) or "CXXABI_" in str(error):
+        return (
+            "this process has loaded an older libstdc++.so.6 than that of the compiler; put the "
+            "folder of the compiler's one first in LD_LIBRARY_PATH, or install the wheel"
+        )
+    return _REINSTALL
+
+
 @contextlib.contextmanager
 def _ucx_environment() -> collections.abc.Iterator[None]:
     """Inside, UCX_* are our defaults and what PAPILIO_UCX_* say. Those that are set are meant for
@@ -96,7 +106,8 @@ def keys() -> ModuleType:
     try:
         from papilio import _keys
     except ImportError as error:
-        raise ImportError(f"papilio's extension does not load ({error}); {_REINSTALL}") from error
+        message = f"papilio's extension does not load ({error}); {_remedy(error)}"
+        raise ImportError(message) from error
     return _keys
 
 
@@ -118,7 +129,7 @@ def load():
         except ImportError as error:
             raise ImportError(
                 f"papilio's extension does not load with torch {torch.__version__} ({error}); "
-                f"{_REINSTALL}"
+                f"{_remedy(error)}"
             ) from error
         _C.versions()  # loads the system's UCX, if it is to be that
     check_torch(".".join(_C.torch_version.split(".")[:2]))

@@ -26,8 +26,7 @@ import target_torch  # noqa: E402
 HOME = ROOT / "build" / "wheel"
 PLATFORM = "manylinux_2_28_x86_64"  # that of torch's own wheels
 TRIPLET = "x86_64-conda-linux-gnu"
-TOOLCHAIN = ["gxx_impl_linux-64=12", "sysroot_linux-64=2.28", "openssl=3.5", "asio=1.29"]
-TOOLCHAIN += ["patchelf", "pip"]
+TOOLCHAIN = ["gxx_impl_linux-64=16", "sysroot_linux-64=2.28", "openssl=4.0", "asio=1.36"]
 # The newest C++ library that the platform guarantees. The extensions link to it, and take the few
 # later functions from the compiler's static library.
 CXX_LIBRARY = "libstdcxx-ng=7.3.0"
@@ -92,7 +91,9 @@ def fetch_torch(python: pathlib.Path, minor: str, home: pathlib.Path) -> pathlib
 
 
 def build(version: str) -> pathlib.Path:
-    prefix = environment(f"python{version}", [f"python={version}", *TOOLCHAIN])
+    # Python has an environment of its own, because it may need another version of OpenSSL.
+    prefix = environment(f"python{version}", [f"python={version}", "patchelf", "pip"])
+    toolchain = environment("toolchain", TOOLCHAIN)
     library = environment("c++", [CXX_LIBRARY], "--no-deps") / "lib" / "libstdc++.so.6"
     python = prefix / "bin" / "python"
     run(python, "-m", "pip", "install", "-q", *PYTHON_TOOLS)
@@ -100,7 +101,7 @@ def build(version: str) -> pathlib.Path:
     minors = [one for one in target_torch.supported() if numbers >= OLDEST_PYTHON.get(one, (3, 10))]
     torches = [fetch_torch(python, minor, prefix) for minor in minors]
     settings = {
-        "CMAKE_FIND_ROOT_PATH": f"{prefix};{prefix / TRIPLET / 'sysroot'}",
+        "CMAKE_FIND_ROOT_PATH": f"{toolchain};{toolchain / TRIPLET / 'sysroot'}",
         "CMAKE_FIND_ROOT_PATH_MODE_INCLUDE": "ONLY",
         "CMAKE_FIND_ROOT_PATH_MODE_LIBRARY": "ONLY",
         "CMAKE_CXX_STANDARD_LIBRARIES": shlex.join([str(library), "-static-libstdc++"]),
@@ -109,7 +110,7 @@ def build(version: str) -> pathlib.Path:
     with tempfile.TemporaryDirectory(dir=HOME) as scratch:
         run(
             *(python, "-m", "build", "--wheel", "--no-isolation", "-o", scratch, ROOT),
-            CXX=str(prefix / "bin" / f"{TRIPLET}-g++"),
+            CXX=str(toolchain / "bin" / f"{TRIPLET}-g++"),
             CMAKE_ARGS=shlex.join(f"-D{name}={value}" for name, value in settings.items()),
             PAPILIO_TORCH_FOLDERS=os.pathsep.join(map(str, torches)),
         )
@@ -120,6 +121,7 @@ def build(version: str) -> pathlib.Path:
             *(f"--exclude={name}" for name in TORCH_LIBRARIES),
             *("-w", pathlib.Path(scratch, "repaired")),
             PATH=f"{prefix / 'bin'}{os.pathsep}{os.environ['PATH']}",
+            AUDITWHEEL_LD_LIBRARY_PATH=str(toolchain / "lib"),
         )
         (repaired,) = pathlib.Path(scratch, "repaired").glob("*.whl")
         (ROOT / "dist").mkdir(exist_ok=True)

@@ -5,8 +5,8 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 export seconds=${1:-600}
 [[ $seconds =~ ^[1-9][0-9]*$ ]] || { echo "fuzz: '$seconds' is not a number of seconds" >&2; exit 2; }
-if ! command -v clang++ >/dev/null; then
-  echo "fuzz: clang++ is missing; install it with: apt-get install -y clang libclang-rt-dev" >&2
+if ! command -v clang++-22 >/dev/null; then
+  echo "fuzz: clang++-22 is missing; run: apt-get install -y clang-22 libclang-rt-22-dev" >&2
   exit 1
 fi
 tools/build.sh fuzz fuzzers

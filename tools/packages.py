@@ -56,7 +56,7 @@ REFUSALS = {
     "without-compiler": (
         "{torch}.0",
         "CXX=/nowhere/c++ pip install {clone}",
-        "apt-get install -y g++",
+        "install g++-16",
     ),
     "without-headers": (
         "{torch}.0",

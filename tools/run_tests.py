@@ -21,9 +21,7 @@ ROOT = pathlib.Path(__file__).resolve().parent.parent
 FRAMEWORKS = "tests/compatibility/frameworks"
 # Leak reports of code that is not ours: UCX keeps its tables until the process ends.
 SANITIZER_ENVIRONMENT = {
-    # The runtime of GCC 13 and older sometimes misreads the thread-local block of a loaded library,
-    # and then crashes in its search for leaks.
-    "ASAN_OPTIONS": "detect_leaks=1:abort_on_error=0:intercept_tls_get_addr=0",
+    "ASAN_OPTIONS": "detect_leaks=1:abort_on_error=0",
     "LSAN_OPTIONS": f"suppressions={ROOT}/tools/lsan.supp:print_suppressions=0",
     "UBSAN_OPTIONS": "print_stacktrace=1:halt_on_error=1",
     "TSAN_OPTIONS": "halt_on_error=1:second_deadlock_stack=1",

@@ -10,6 +10,7 @@ A file that was clean is not looked at again until it, a header of ours, its com
 import argparse
 import concurrent.futures
 import contextlib
+import functools
 import hashlib
 import json
 import os
@@ -24,7 +25,7 @@ BUILD = ROOT / "build" / "lint"
 CLEAN = pathlib.Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "papilio-tidy"
 TIDY = ROOT / ".venv" / "bin" / "clang-tidy"
 # What g++ knows and clang does not, and the precompiled header that g++ would have made.
-GCC_ONLY = {"-Wno-restrict", "-Wno-stringop-overflow", "-Winvalid-pch", "-Werror"}
+GCC_ONLY = {"-Winvalid-pch", "-Werror"}
 FINDING = re.compile(r"^(?P<file>/[^:]+):(?P<line>\d+):\d+: (?:warning|error): (?P<text>.*)$")
 
 
@@ -38,13 +39,20 @@ def configure() -> list:
     return json.loads((BUILD / "compile_commands.json").read_text())
 
 
+@functools.cache
+def library_flag(compiler: str) -> str:
+    """Selects the C++ library of that GCC. Clang would take the system's, which may be older."""
+    libgcc = subprocess.check_output([compiler, "-print-libgcc-file-name"], text=True)
+    return f"--gcc-install-dir={pathlib.Path(libgcc.strip()).resolve().parent}"
+
+
 def flags_of(entry) -> list:
     """Compiler arguments for clang, without output, input and g++ specials."""
     words = shlex.split(entry["command"])
-    words = words[next(i for i, word in enumerate(words) if word.endswith("c++")) + 1 :]
-    flags = []
+    compiler = next(i for i, word in enumerate(words) if re.search(r"[cg]\+\+(-\d+)?$", word))
+    flags = [library_flag(words[compiler])]
     skip = False
-    for word in words:
+    for word in words[compiler + 1 :]:
         if skip:
             skip = False
         elif word in ("-o", "-c", "-include"):

@@ -118,8 +118,7 @@ need make make
 "$PYTHON" -c 'import sys; sys.exit(sys.version_info < (3, 10))' ||
   stop "Python 3.10 or newer is needed, $PYTHON is $("$PYTHON" -V 2>&1); set PYTHON=..."
 install_packages
-g++ -std=c++20 -fsyntax-only -x c++ - 2>/dev/null <<<$'#include <compare>\n#include <span>' ||
-  stop "g++ 11 or newer is needed, this is $(g++ -dumpfullversion)"
+"$PYTHON" -B tools/install/machine.py
 install_python
 echo "$torch" >.venv/.papilio-torch
 echo "$stamp" >.venv/.papilio-stamp

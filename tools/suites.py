@@ -45,7 +45,7 @@ def sanitizer(preset: str, summary: str) -> Entry:
 SUITES = {
     "asan": sanitizer("asan", "Run the C++ tests under the address and UB sanitizers"),
     "tsan": sanitizer("tsan", "Run the C++ tests under the thread sanitizer"),
-    "fuzz": entry("Fuzz each network parser for ARGS seconds (600); needs clang", "extension",
+    "fuzz": entry("Fuzz each network parser for ARGS seconds (600); needs clang 22", "extension",
                   "tools/fuzz.sh"),
     "chaos": entry("Inject every fault in every phase; network faults need root", "extension",
                    f"{PYTHON} tests/faults/chaos --output-dir build/chaos"),

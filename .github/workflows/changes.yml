@@ -20,6 +20,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0
+      - uses: ./.github/actions/toolchain
       # The tests of network faults create namespaces.
       - run: sudo CI=true .ci/run
 
@@ -28,4 +29,5 @@ jobs:
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v4
+      - uses: ./.github/actions/toolchain
       - run: make test

@@ -44,8 +44,11 @@ jobs:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0
+      - uses: ./.github/actions/toolchain
       - if: matrix.target == 'suite NAME=fuzz'
-        run: sudo apt-get install -y clang libclang-rt-dev
+        run: |
+          curl -fsSL https://apt.llvm.org/llvm.sh | sudo bash -s 22
+          sudo apt-get install -y libclang-rt-22-dev
       # Several suites create network namespaces.
       - run: sudo make ${{ matrix.target }}
 
@@ -55,6 +58,7 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
+      - uses: ./.github/actions/toolchain
       - run: sudo env TORCH=2.11 make test
 
   clusters:
@@ -62,6 +66,6 @@ jobs:
     timeout-minutes: 180
     steps:
       - uses: actions/checkout@v4
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: ./.github/actions/toolchain
       - run: sudo make suite NAME=clusters-setup
       - run: sudo env "PATH=$PATH" make suite NAME=clusters

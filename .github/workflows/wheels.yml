@@ -57,7 +57,7 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: ./.github/actions/toolchain
       - run: make ${{ matrix.target }}
       - uses: actions/upload-artifact@v4
         with:

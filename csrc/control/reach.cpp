@@ -19,7 +19,7 @@ std::string variable(const char* name) {
 }
 
 void addOnce(std::vector<std::string>& list, const std::string& text) {
-  if (std::find(list.begin(), list.end(), text) == list.end()) list.push_back(text);
+  if (!std::ranges::contains(list, text)) list.push_back(text);
 }
 
 // Loopback joins processes of this host in any case.
@@ -33,9 +33,7 @@ void addLoopback(Reach& reach, const std::vector<LocalAddress>& all) {
   if (!reach.outward.empty()) reach.local_interface = deviceOf(reach.outward.front());
 }
 
-bool isVersionSix(const LocalAddress& local) {
-  return local.address.find(':') != std::string::npos;
-}
+bool isVersionSix(const LocalAddress& local) { return local.address.contains(':'); }
 
 // Routers open ports for the stable address, and a temporary one expires within days. Returns
 // `local` itself if it is stable, or if its interface has no stable address of the same scope.

@@ -27,13 +27,7 @@ class DriveLock {
   // False: it did not become free until `end`.
   bool lockUntil(TimePoint end) {
     wanted_.fetch_add(1);
-#if defined(__SANITIZE_THREAD__)
-    // The sanitizer of g++ 12 does not know pthread_mutex_clocklock(), and takes it for no lock.
-    const bool got = mutex_.try_lock_until(std::chrono::system_clock::now() +
-                                           (end - std::chrono::steady_clock::now()));
-#else
     const bool got = mutex_.try_lock_until(end);
-#endif
     wanted_.fetch_sub(1);
     if (got) holder_.store(std::this_thread::get_id());
     return got;

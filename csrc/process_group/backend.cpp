@@ -230,7 +230,7 @@ c10::intrusive_ptr<c10d::Backend> BackendPapilio::split(
   const InterpreterRelease unlocked;
   members_.requireOwnProcess("split_group");
   requireMembers(ranks, size_, "split_group");
-  if (std::find(ranks.begin(), ranks.end(), rank_) == ranks.end()) return nullptr;
+  if (!std::ranges::contains(ranks, rank_)) return nullptr;
   const bool named = opts && !opts->group_name.empty();
   return derive(named ? opts->group_name : name() + ":split", ranks, opts);
 }
@@ -242,12 +242,12 @@ c10::intrusive_ptr<c10d::Backend> BackendPapilio::shrink(const std::vector<int64
   members_.requireOwnProcess("shrink_group");
   std::vector<int> ranks;
   for (int rank = 0; rank < size_; ++rank) {
-    if (std::find(excluded.begin(), excluded.end(), rank) == excluded.end()) ranks.push_back(rank);
+    if (!std::ranges::contains(excluded, rank)) ranks.push_back(rank);
   }
   TORCH_CHECK_VALUE(ranks.size() + excluded.size() == static_cast<std::size_t>(size_),
                     "papilio: shrink_group excludes ranks that this group of ", size_,
                     " does not have, or one of them twice");
-  TORCH_CHECK_VALUE(std::find(ranks.begin(), ranks.end(), rank_) != ranks.end(),
+  TORCH_CHECK_VALUE(std::ranges::contains(ranks, rank_),
                     "papilio: shrink_group is for the ranks that stay, and rank ", rank_,
                     " is excluded");
   if ((flags & kShrinkAborts) != 0) abort();

@@ -51,7 +51,7 @@ std::optional<std::uint16_t> portOfRank(std::string_view text, std::uint32_t ran
 }
 
 std::string place(const std::string& address, std::uint16_t port) {
-  const bool six = address.find(':') != std::string::npos;
+  const bool six = address.contains(':');
   return (six ? "[" + address + "]" : address) + ":" + std::to_string(port);
 }
 
@@ -127,7 +127,7 @@ Ports portsFor(const std::string& listen, const std::string& announce,
   if (bracketed && host.ends_with(']')) host = host.substr(1, host.size() - 2);
   // A malformed name must not wait for a name service.
   const bool well_formed = std::ranges::all_of(host, [](unsigned char c) {
-    return std::isalnum(c) != 0 || std::string_view(".:-_%").find(c) != std::string_view::npos;
+    return std::isalnum(c) != 0 || std::string_view(".:-_%").contains(c);
   });
   const auto [address, error] = lookUpThroughOutage(well_formed ? host : "", on_outage);
   if (address.empty()) {

@@ -45,7 +45,7 @@ void prepareStream(int fd);
 std::string textOf(const sockaddr& socket);
 
 inline sa_family_t familyOf(const std::string& address) {
-  return address.find(':') == std::string::npos ? AF_INET : AF_INET6;
+  return address.contains(':') ? AF_INET6 : AF_INET;
 }
 
 }  // namespace papilio::tcp

@@ -69,8 +69,8 @@ void keepChosen(RdmaHost& host, const std::string& list) {
     return (named.contains(card) || named.contains(port.name)) == negated;
   });
   // A list for the whole cluster may name ports that this host lacks.
-  host.only_cards_chosen = std::ranges::all_of(
-      others, [](const std::string& name) { return name.find(':') != std::string::npos; });
+  host.only_cards_chosen =
+      std::ranges::all_of(others, [](const std::string& name) { return name.contains(':'); });
 }
 
 // `list` has NCCL's syntax: prefixes of cards, each with an optional port. A leading "^" selects

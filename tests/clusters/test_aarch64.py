@@ -9,7 +9,7 @@ from paths import ROOT
 
 SOURCES = [ROOT / f"csrc/core/{name}.cpp" for name in ("checksum", "checksum_loops", "crc32c")]
 SOURCES.append(ROOT / "tests/clusters/checksums.cpp")
-FLAGS = ["-std=c++20", "-O2", "-Wall", "-Wextra", "-Werror", "-static", "-Wl,--wrap=getauxval"]
+FLAGS = ["-std=c++23", "-O2", "-Wall", "-Wextra", "-Werror", "-static", "-Wl,--wrap=getauxval"]
 HWCAP = {"aese": 1 << 3, "crc32cx": 1 << 7}
 
 

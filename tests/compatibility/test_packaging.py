@@ -125,6 +125,24 @@ def test_the_command_with_another_torch(tmp_path):
     assert text.startswith("papilio: papilio was built for torch 1.0") and text.count("\n") == 1
 
 
+def test_an_older_cxx_library_is_named_as_the_cause(tmp_path):
+    """The extension is linked against a libstdc++ that is newer than any real one."""
+    package = tmp_path / "papilio"
+    package.mkdir()
+    for name in set(os.listdir(f"{REPOSITORY}/papilio")) - {"_keys.so", "__pycache__"}:
+        (package / name).symlink_to(f"{REPOSITORY}/papilio/{name}")
+    (tmp_path / "library.cpp").write_text("void future() {}\n")
+    (tmp_path / "versions").write_text("GLIBCXX_99 { global: *; };\n")
+    (tmp_path / "keys.cpp").write_text("void future();\nvoid call() { future(); }\n")
+    link = ["c++", "-shared", "-fPIC", "-nostdlib"]
+    as_libstdcxx = f"-Wl,-soname,libstdc++.so.6,--version-script,{tmp_path}/versions"
+    output(*link, as_libstdcxx, tmp_path / "library.cpp", "-o", tmp_path / "newer.so")
+    output(*link, tmp_path / "keys.cpp", tmp_path / "newer.so", "-o", package / "_keys.so")
+    load = f"import sys; sys.path.insert(0, {str(tmp_path)!r}); from papilio import _native; "
+    text = output(sys.executable, "-c", load + "_native.keys()", status=1)
+    assert "GLIBCXX_99" in text and "first in LD_LIBRARY_PATH" in text
+
+
 FIND = "import sys; sys.path.insert(0, 'tools/install'); import target_torch; "
 
 
@@ -147,6 +165,13 @@ def test_a_build_without_a_compiler_says_so():
     check = "import sys; sys.path.insert(0, 'tools/install'); import machine; machine.check()"
     assert output(sys.executable, "-c", check) == ""
     text = output(sys.executable, "-c", check, status=1, CXXFLAGS="-nostdinc")
-    assert "lacks a C++20 compiler" in text and text.count("\n") == 1
+    assert "lacks a C++23 compiler" in text and text.count("\n") == 1
     text = output(sys.executable, "-c", check, status=1, CXX="/nowhere/c++")
-    assert "apt-get install -y g++" in text and text.count("\n") == 1
+    assert "install g++-16" in text and text.count("\n") == 1
+
+
+def test_a_build_with_an_older_gcc_names_the_version_that_it_needs(tmp_path):
+    (tmp_path / "version").write_text("#define _GLIBCXX_RELEASE 15\n")
+    check = "import sys; sys.path.insert(0, 'tools/install'); import machine; machine.check()"
+    text = output(sys.executable, "-c", check, status=1, CXXFLAGS=f"-I{tmp_path}")
+    assert "lacks GCC 16 or newer" in text and "set CXX" in text and text.count("\n") == 1

@@ -9,7 +9,15 @@ import subprocess
 import sys
 import sysconfig
 
-_CMAKE = (3, 24)
+_CMAKE = (4, 4)
+_GCC = 16
+_GET_COMPILER = f"install g++-{_GCC} or conda-forge's gxx={_GCC}, and set CXX to it"
+# The library's version decides, because clang also compiles with GCC's library.
+_COMPILER_PROBE = f"""#include <version>
+#if __cplusplus < 202302L || _GLIBCXX_RELEASE < {_GCC}
+missing: compiler
+#endif
+"""
 # Header -> its Debian package.
 _HEADERS = {"asio.hpp": "libasio-dev", "openssl/evp.h": "libssl-dev", "Python.h": "python3-dev"}
 
@@ -26,39 +34,42 @@ def compiler() -> list[str] | None:
     return next((command for command in commands if shutil.which(command[0])), None)
 
 
-def _missing() -> tuple[list[str], list[str]]:
-    """What is missing, for people, and the Debian packages that have it."""
+def _missing() -> str | None:
+    """Names what is missing and how to get it, or returns None."""
     command = compiler()
     if command is None:
-        return ["a C++ compiler"], ["g++"]
-    probe = "#if __cplusplus < 202002L || !__has_include(<span>)\nmissing: C++20\n#endif\n"
+        return f"a C++ compiler; {_GET_COMPILER}"
+    probe = _COMPILER_PROBE
     for header in _HEADERS:
         probe += f"#if !__has_include(<{header}>)\nmissing: {header}\n#endif\n"
     flags = shlex.split(f"{os.environ.get('CPPFLAGS', '')} {os.environ.get('CXXFLAGS', '')}")
     folders = [sysconfig.get_path("include"), os.path.join(prefix(), "include")]
     done = subprocess.run(
-        [*command, "-std=c++20", *flags, *(f"-I{folder}" for folder in folders)]
+        [*command, "-std=c++23", *flags, *(f"-I{folder}" for folder in folders)]
         + ["-E", "-P", "-x", "c++", "-"],
         input=probe,
         capture_output=True,
         text=True,
     )
     if done.returncode != 0:
-        return [f"a C++20 compiler ({command[0]}: {done.stderr.strip().splitlines()[-1]})"], ["g++"]
+        errors = [line for line in done.stderr.splitlines() if "error" in line]
+        reason = errors[0] if errors else f"exit status {done.returncode}"
+        return f"a C++23 compiler ({command[0]}: {reason}); {_GET_COMPILER}"
     found = re.findall(r"^missing: (.+)$", done.stdout, re.MULTILINE)
-    if "C++20" in found:
-        return [f"a C++20 compiler (g++ 11 or newer; {command[0]} is older)"], ["g++"]
-    return found, [_HEADERS[header] for header in found]
+    if "compiler" in found:
+        return f"GCC {_GCC} or newer ({command[0]} is older); {_GET_COMPILER}"
+    if not found:
+        return None
+    packages = " ".join(_HEADERS[header] for header in found)
+    return f"{', '.join(found)}; on Debian and Ubuntu: apt-get install -y {packages}"
 
 
 def check() -> None:
     """Ends the program with one line when something is missing that PyPI does not have."""
-    things, packages = _missing()
-    if things:
+    if missing := _missing():
         sys.exit(
-            f"papilio: to build it, this machine lacks {', '.join(things)}; on Debian and Ubuntu: "
-            f"apt-get install -y {' '.join(packages)} (or install a wheel that another machine "
-            "built: make wheel)"
+            f"papilio: to build it, this machine lacks {missing} (or install a wheel that another "
+            "machine built: make wheel)"
         )
 
 
@@ -80,3 +91,12 @@ def from_pypi() -> list[str]:
     if importlib.util.find_spec("libucx") is None:
         out.append("libucx-cu13>=1.22")
     return out
+
+
+if __name__ == "__main__":  # `make setup`, whose builds use the machine's CMake
+    check()
+    if not _has_cmake():
+        sys.exit(
+            f"papilio: to build it, this machine lacks CMake {_CMAKE[0]}.{_CMAKE[1]} or newer; "
+            "install it with `pipx install cmake`, or from conda-forge"
+        )

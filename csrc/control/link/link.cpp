@@ -49,7 +49,7 @@ bool Link::direct(Time now) const { return pathOf(control_.channel, now) == Redi
 std::vector<Endpoint> Link::ways() const {
   std::vector<Endpoint> out;
   const auto add = [&](const Endpoint& way) {
-    if (std::ranges::find(out, way) == out.end()) out.push_back(way);
+    if (!std::ranges::contains(out, way)) out.push_back(way);
   };
   if (reached_) add(*reached_);
   // A private address of another household would lead to some device in this one.

@@ -118,7 +118,7 @@ bool sumWhole(std::span<const std::byte* const> in, std::uint64_t bytes, std::ui
   constexpr std::array kSums{sumLines1, sumLines2, sumLines3, sumLines4};
   bool found = false;
   // What a division left in `out` can be done again as long as all inputs are there.
-  if (scale.divisor.by != 0 && std::ranges::find(in, out) == in.end() &&
+  if (scale.divisor.by != 0 && !std::ranges::contains(in, out) &&
       divide(in.data(), in.size(), bytes, room, scale.divisor, out, found)) {
     return found;
   }

@@ -42,7 +42,7 @@ std::optional<double> cpuQuota(const std::string& root) {
                                           std::getline(groups, controllers, ':') &&
                                           std::getline(groups, path);) {
     const bool v2 = controllers.empty();
-    if (!v2 && ("," + controllers + ",").find(",cpu,") == std::string::npos) continue;
+    if (!v2 && !("," + controllers + ",").contains(",cpu,")) continue;
     // A container may see the host's path, while its own cgroup is mounted at the top.
     const std::string mount = root + (v2 ? "/sys/fs/cgroup" : "/sys/fs/cgroup/cpu");
     for (std::size_t end = path.size(); end != std::string::npos; end = path.rfind('/')) {

@@ -25,7 +25,7 @@ ContributorSet membersOf(const Rendezvous& view) {
 ContributorSet peersIn(engine::Group* group, std::initializer_list<fault::PeerState> states) {
   ContributorSet found;
   for (const auto& peer : group != nullptr ? group->peers() : std::vector<engine::PeerInfo>{}) {
-    if (std::ranges::find(states, peer.state) != states.end()) found.insert(peer.rank);
+    if (std::ranges::contains(states, peer.state)) found.insert(peer.rank);
   }
   return found;
 }

@@ -50,7 +50,7 @@ void Readiness::await(const std::string& who) {
     mine = told(broken);
   }
   const auto wrong = shareCauses(mine);
-  const auto is_about = [&](const char* what) { return wrong.find(what) != std::string::npos; };
+  const auto is_about = [&](const char* what) { return wrong.contains(what); };
   std::string remedy;
   if (is_about(kTimedOut)) {
     remedy =
