@@ -111,6 +111,7 @@ def build(version: str) -> pathlib.Path:
         run(
             *(python, "-m", "build", "--wheel", "--no-isolation", "-o", scratch, ROOT),
             CXX=str(toolchain / "bin" / f"{TRIPLET}-g++"),
+            CPPFLAGS=shlex.quote(f"-I{toolchain / 'include'}"),  # for the check before the build
             CMAKE_ARGS=shlex.join(f"-D{name}={value}" for name, value in settings.items()),
             PAPILIO_TORCH_FOLDERS=os.pathsep.join(map(str, torches)),
         )
