@@ -17,7 +17,7 @@ from papilio import _built, _native, _options
 # Stands in for CMake.
 CMAKE = """
 case "$*" in
-  --version) echo "cmake version 3.30";;
+  --version) echo "cmake version 4.4";;
   --build*) mkdir -p $2/out; cd $2/out; touch _C.so _keys.so _built.py; echo "[7/9] Linking";;
 esac
 """
