@@ -5,12 +5,8 @@
 
 #if defined(__x86_64__) && defined(__GNUC__) && !defined(__SANITIZE_THREAD__) && \
     !defined(__SANITIZE_ADDRESS__)
-// A named processor would match that model only. Older compilers cannot dispatch on a level.
-#if __GNUC__ >= 12
+// A named processor would match that model only.
 #define PAPILIO_CLONES __attribute__((target_clones("default", "avx2", "arch=x86-64-v4")))
-#else
-#define PAPILIO_CLONES __attribute__((target_clones("default", "avx2", "avx512f")))
-#endif
 #else
 #define PAPILIO_CLONES
 #endif
