@@ -22,6 +22,8 @@ namespace {
 
 constexpr std::size_t kMaxDataFrame = kMaxControlBytes;
 constexpr long kPidfdOpen = 434;  // on all architectures; the wheel's older headers do not have it
+// The kernel lowers this to net.core.somaxconn. SOMAXCONN is only 128 in the wheel's older headers.
+constexpr int kListenBacklog = 65535;
 
 // A lost goodbye costs the peers of a link a whole patience.
 constexpr Duration kGoodbyeTime = 700ms;
@@ -90,7 +92,7 @@ void AsioControlPlane::listen() {
     acceptor_.set_option(asio::socket_base::reuse_address(config_.port != 0), ignored);
     if (address.is_v6()) acceptor_.set_option(asio::ip::v6_only(false), ignored);
     acceptor_.bind(endpoint, error);
-    if (!error) acceptor_.listen(asio::socket_base::max_listen_connections, error);
+    if (!error) acceptor_.listen(kListenBacklog, error);
     return error;
   };
   std::error_code error;
