@@ -1,8 +1,11 @@
 #!/bin/bash
 # Installs GCC 16 and CMake 4.4 from conda-forge into /usr/local, because Ubuntu 24.04 lacks them.
 set -euo pipefail
-prefix=/opt/papilio-toolchain
-micromamba create -y -q -p $prefix --override-channels -c conda-forge gxx_impl_linux-64=16 cmake=4.4
+
+# The compiler links against the libraries in its prefix first, so CMake's OpenSSL stays apart.
+prefix=/opt/papilio-gcc
+micromamba create -y -q -p $prefix --override-channels -c conda-forge gxx_impl_linux-64=16
+micromamba create -y -q -p /opt/papilio-cmake --override-channels -c conda-forge cmake=4.4
 
 # The compiler uses the system's C library and headers, as the -dev packages expect.
 for name in c++ g++; do
@@ -10,9 +13,9 @@ for name in c++ g++; do
     >/usr/local/bin/$name
   chmod +x /usr/local/bin/$name
 done
-ln -sf $prefix/bin/{cmake,ctest} /usr/local/bin
+ln -sf /opt/papilio-cmake/bin/{cmake,ctest} /usr/local/bin
 
-# The loader gets only the compiler's runtime libraries, and not those that CMake has brought.
+# The loader has to find the compiler's runtime libraries before the system's older ones.
 cp -a $prefix/lib/lib{stdc++,gcc_s,asan,tsan,ubsan}.so.* /usr/local/lib
 ldconfig
 
