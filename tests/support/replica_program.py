@@ -22,6 +22,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn.parallel import DistributedDataParallel
 
 import papilio
+from papilio._job.replicas.averages import Averages
 from papilio._membership.discovery.discovery import connect
 
 WIDTH, BATCH, FAULTY_STEP = 6, 4, 2
@@ -219,6 +220,27 @@ def values(tensors):
     return [getattr(tensor, "_local_tensor", tensor).tolist() for tensor in tensors]
 
 
+def arrive_late():
+    """This rank enters each new view of its replicate groups after the others, as if it were far."""
+    install = Averages.install
+
+    def install_late(*arguments, **options):
+        compute(0.5)
+        install(*arguments, **options)
+
+    Averages.install = install_late
+
+
+def update(model, optimizer, folder, step, reader, joined=True):
+    """Logs the step for the replay, unless the job has discarded it."""
+    before = values(model.parameters())
+    optimizer.step()
+    optimizer.zero_grad()
+    if joined and values(model.parameters()) != before:
+        with open(pathlib.Path(folder) / "log", "a") as file:
+            file.write(json.dumps([step, reader]) + "\n")
+
+
 def train(kind, folder, victim, setup=0):
     """Kills ``victim``, and ends two steps after its replica has returned."""
     rank, size = dist.get_rank(), dist.get_world_size()
@@ -234,6 +256,7 @@ def train(kind, folder, victim, setup=0):
         with pytest.raises(dist.DistBackendError, match="cannot return to the gloo group"):
             dist.barrier(unused)
         compute(setup)
+        arrive_late()
     membership, together = job._job.membership, 0
     for step in job.steps(10_000):
         joined, absent = job.joined, set(range(size)) - set(membership.members)
@@ -243,12 +266,7 @@ def train(kind, folder, victim, setup=0):
             wait_until(lambda: absent <= set(membership.latecomers()), 60, "the restart")  # noqa: B023
             compute(0.05)
         run(step) if run else backward(model, step, reader)
-        before = values(model.parameters())
-        optimizer.step()
-        optimizer.zero_grad()
-        if joined and values(model.parameters()) != before:
-            with open(pathlib.Path(folder) / "log", "a") as file:
-                file.write(json.dumps([step, reader]) + "\n")
+        update(model, optimizer, folder, step, reader, joined)
         total = all_reduce(torch.tensor(float(rank)), "max", everyone).item()
         if joined and step > FAULTY_STEP and not absent and (together := together + 1) == 2:
             break
@@ -259,6 +277,25 @@ def train(kind, folder, victim, setup=0):
         for name, p in layer.named_parameters(recurse=False)
     }
     return {"weights": weights, "received": job.states_received}
+
+
+def lose_counterpart(how, folder, steps):
+    """Rank 1 drops out of its replicate group, but stays in the job. Returns the weights."""
+    rank = dist.get_rank()
+    model, replicas, reader, run = tensor(network("tensor"))
+    optimizer = sgd(model)
+    job = papilio.attach(model, optimizer, replicas=replicas)
+    (counterparts,) = job._job.membership.averages.groups
+    if rank == 1:
+        arrive_late()
+    for step in job.steps(steps):
+        if (how, rank, step) == ("evicted", 0, FAULTY_STEP):
+            counterparts.expel(1)
+        if (how, rank, step) == ("left", 1, FAULTY_STEP):
+            counterparts.withdraw()
+        run(step)
+        update(model, optimizer, folder, step, reader)
+    return {name: weight.full_tensor().tolist() for name, weight in model.named_parameters()}
 
 
 class Cursor:

@@ -68,8 +68,12 @@ class _ReplicateGroup:
         previous = 0 if new_view else self._identity
         name = f"{self.group.name} {self._ranks} {previous}"
         self._identity = zlib.crc32(name.encode(), view.id)
+        # A new view evicts a lost rank again unless it is fresh, but the job has just met it.
+        peers = self.group.peers()
+        lost = {self._ranks[peer.rank] for peer in peers if peer.state in ("dead", "suspect")}
+        fresh = lost.union(view.fresh if new_view else ()).intersection(members)
         # After a step, the group can evict a rank that freezes right now.
-        view = view.replace(step=1, fresh=())
+        view = view.replace(step=1, fresh=tuple(fresh))
         place = self.group.view().place
         self.group.install(view.subview(self._ranks, members, self._identity, place))
         self.group.set_busy_limit(self._busy_limit)
@@ -124,7 +128,8 @@ class Averages:
         )
         if not valid:
             membership.say(f"step {step} is discarded, because the replicas changed during it")
-        if list(table) != self._members or any(row.state == _EVICTED for row in table.values()):
+        # A group may have lost a rank that does not know of it, so any discarded step rebuilds.
+        if not valid or list(table) != self._members:
             self.install(list(table))
         return not valid
 

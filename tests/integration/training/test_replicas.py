@@ -34,12 +34,26 @@ def test_a_replica_returns_after_a_kill(kind, size, replica, tmp_path):
     assert failures == replica
     assert sorted(rank for rank, result in results.items() if result["received"]) == replica
     assert "differs" not in log
+    assert "a validator has evicted it" not in log
     expected, readers = replica_program.replay(kind, tmp_path)
     assert readers[0] == readers[-1] > min(readers)
     for result in results.values():
         for name, weight in result["weights"].items():
             torch.testing.assert_close(torch.tensor(weight, dtype=torch.float64), expected[name])
     assert {name for result in results.values() for name in result["weights"]} == expected.keys()
+
+
+@pytest.mark.parametrize("how", ["evicted", "left"])
+def test_a_loss_in_a_replicate_group_costs_one_step(how, tmp_path):
+    call = f"__import__('replica_program').lose_counterpart({how!r}, {str(tmp_path)!r}, 8)"
+    with cluster(4) as ranks:
+        results, failures = grid_program.run(ranks, call)
+    assert not failures
+    expected, readers = replica_program.replay("tensor", tmp_path)
+    assert readers == [2] * 7
+    for weights in results.values():
+        for name, weight in weights.items():
+            torch.testing.assert_close(torch.tensor(weight, dtype=torch.float64), expected[name])
 
 
 @pytest.mark.parametrize(
