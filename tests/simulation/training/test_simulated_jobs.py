@@ -7,7 +7,7 @@ import tiers
 from cluster import SOAK, Cluster
 from paths import TESTS
 
-SEEDS = [range(200), range(200, 500), range(500, 2000)]
+SEEDS = [range(200), *(range(first, first + 300) for first in range(200, 2000, 300))]
 # Each block gets new processes, because the hooks of killed ranks keep their jobs in memory.
 SEEDS += [range(first, first + 2000) for first in range(2000, 40_000, 2000)] * SOAK
 # The fakes replace parts of the package, so they get processes of their own.
