@@ -221,7 +221,7 @@ def values(tensors):
 
 
 def arrive_late():
-    """This rank enters each new view of its replicate groups after the others, as if it were far."""
+    """This rank enters each new view of its replicate groups after the others."""
     install = Averages.install
 
     def install_late(*arguments, **options):
