@@ -43,6 +43,7 @@ class Program:
     device: str = "cpu"
     width: int = 5
     hosts: int = 1
+    waits_for_nccl: bool = False
 
     @classmethod
     def draw(cls, seed):
@@ -69,14 +70,20 @@ class Program:
 
     @classmethod
     def draw_for_gpus(cls, seed):
-        """NCCL sums the gradients of the wide model, and those of the narrow one are staged."""
+        """NCCL sums the gradients of the wide model, and those of the narrow one are staged.
+
+        NCCL starts in the background, which can take as long as a program. Two of three wide
+        programs therefore wait for it, and the others may meet their fault during that start.
+        """
         program, pick = cls.draw(seed), random.Random(f"gpus {seed}").choice
+        width = pick([5, 2000, 2000, 2000])
         return dataclasses.replace(
             program,
             device="cuda",
-            width=pick([5, 2000, 2000, 2000]),
+            width=width,
             hosts=pick([1, 2]) if program.ranks > 2 else 1,
             fault=pick([*GPU_FAULTS, *[program.fault] * 3]),
+            waits_for_nccl=width > 5 and pick([True, True, False]),
         )
 
 
@@ -225,7 +232,20 @@ class Rank(Model):
             drawn = random.Random(f"{step} {part} {self.rank}").sample(range(SAMPLES), BATCH)
             self.train(next(batches).tolist() if batches else drawn, self.job.epoch)
 
+    def wait_for_nccl(self):
+        """Reduces until some rank has used NCCL, which each rank reports in its next sum."""
+        has_used_nccl = False
+        while True:
+            users = torch.full([1 << 16], float(has_used_nccl), device="cuda")
+            dist.all_reduce(users)
+            if users[0].item():
+                return
+            has_used_nccl = papilio.last_report().algorithm == "host_backend"
+            pause(0.05, why="leaves the processor to the start in the background")
+
     def run(self):
+        if self.program.waits_for_nccl and not (self.folder / "fired").exists():
+            self.wait_for_nccl()
         try:
             return self.loop()
         except torch.OutOfMemoryError as error:  # ends the process, as it would end a script

@@ -2,6 +2,7 @@
 
 import collections
 import contextlib
+import itertools
 import json
 import math
 import signal
@@ -176,6 +177,14 @@ def check_schedule(program, steps, count):
         assert planned - EPOCHS <= count <= planned
 
 
+def check_nccl(folder):
+    """After a fault, a program may end before NCCL has restarted, or have only one rank left."""
+    before_fault = itertools.takewhile(lambda entry: entry["kind"] != "fault", entries(folder))
+    averages = [entry for entry in before_fault if entry["kind"] == "average"]
+    if any(entry["step"] > 0 for entry in averages):  # then every rank has logged the first step
+        assert any(entry["by"] == "host_backend" for entry in averages), "NCCL never ran"
+
+
 def check(program, folder):
     answers = run(program, folder)
     log = history(program, folder)
@@ -201,10 +210,8 @@ def check(program, folder):
         assert results[program.victim]["received"] >= 1
     if program.fault == "none" or (program.fault == "busy" and program.loop not in DRIVEN):
         assert not any(result["received"] for result in results.values())
-    averages = entries(folder, "average")
-    # NCCL starts in the background, and a job that resumes on one rank has no use for it.
-    if program.width > 5 and any(entry["step"] > 1 and entry["ranks"][1:] for entry in averages):
-        assert any(entry["by"] == "host_backend" for entry in averages), "NCCL never ran"
+    if program.waits_for_nccl:
+        check_nccl(folder)
     evaluations = [entry for entry in log if entry["kind"] == "evaluation"]
     assert bool(evaluations) == program.evaluates
     for entry in evaluations:
