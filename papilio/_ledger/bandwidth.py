@@ -5,7 +5,6 @@ training traffic, which runs at the pace of the slowest member.
 """
 
 import itertools
-import statistics
 import time
 from collections.abc import Collection, Mapping, Sequence
 
@@ -45,10 +44,19 @@ def choose_pairs(
 
 
 def rate_of(samples: Sequence[tuple[float, int]]) -> float:
-    """The median slope of (seconds, bytes), since TCP delivers in bursts after a lost packet."""
-    least = (samples[-1][0] - samples[0][0]) / 3
-    pairs = itertools.combinations(samples, 2)
-    return max(0, statistics.median((y - x) / (b - a) for (a, x), (b, y) in pairs if b - a > least))
+    """Returns the slope of the upper convex hull of (seconds, bytes), halfway through the samples.
+
+    After a lost packet, TCP holds the later bytes back and then delivers them at once. The count
+    can therefore lag behind the link, but never lead it, and only its upper hull shows the rate.
+    """
+    middle = (samples[0][0] + samples[-1][0]) / 2
+    earlier = [sample for sample in samples if sample[0] <= middle]
+    later = [sample for sample in samples if sample[0] > middle]
+
+    def tangent(start: float, start_bytes: int) -> float:
+        return max((end_bytes - start_bytes) / (end - start) for end, end_bytes in later)
+
+    return max(0, min(itertools.starmap(tangent, earlier)))
 
 
 class Meter:
