@@ -7,6 +7,7 @@ import pytest
 import tiers
 from cluster import SOAK, wait_until
 from pools import SCRIPT, Pool
+from timing import TIMED
 
 from papilio import scores
 from papilio._backend.runtime._status import EXIT_REFUSED
@@ -193,5 +194,7 @@ def replays_cost_little(tmp_path, capsys):
     assert replayed <= 0.06 * trained
 
 
-if SOAK:
+# Audits take a share of the validator's steps, so their cost depends on its speed relative to the
+# miners'. The delays determine that speed only on an idle machine.
+if SOAK and TIMED:
     test_replays_cost_little = replays_cost_little
