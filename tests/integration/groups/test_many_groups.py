@@ -12,6 +12,7 @@ GROUPS = 5000 if SOAK else 1000
 WARM = 100
 ALIVE = 1000 if SOAK else 400
 ROUNDS = 4  # of those: a leak adds up, the allocator's holes (2 MiB up or down) do not
+ROUND_TIMEOUT = ALIVE / 4  # seconds; the groups start in turn, and each needs all ranks to run
 CALLBACKS = 16  # threads for them; if each group left one there would be 64, the most there may be
 
 # Every other one is a subgroup; each is used by several collectives, then destroyed or split.
@@ -111,11 +112,11 @@ def test_hundreds_alive_at_once(alive):
     with Cluster(3) as ranks:
         source = ALIVE_AT_ONCE.format(count=alive)
         for _ in range(2):  # the second still touches new pages of the rings and of the allocator
-            assert ranks.run(source, timeout=100) == [[]] * 3
+            assert ranks.run(source, timeout=ROUND_TIMEOUT) == [[]] * 3
         before = footprint(ranks)
         begun = time.monotonic()
         for _ in range(ROUNDS):
-            assert ranks.run(source, timeout=100) == [[]] * 3
+            assert ranks.run(source, timeout=ROUND_TIMEOUT) == [[]] * 3
         print(f"{ROUNDS} times {alive} groups at once in {time.monotonic() - begun:.1f} s")
         # A smaller limit for fewer groups would be within the allocator's noise.
         assert_flat(ranks, before, ROUNDS * ALIVE * 4 * 1024)
