@@ -1,15 +1,16 @@
 """What an installation offers to others: a backend to torch, the command ``papilio`` to people.
 
-A module of its own, beside the package, which imports torch: torch calls ``autoload`` at the end of
-its own import, in every process, and there a papilio for another torch must not stop programs that
-do not use it; and the command has something to say where torch is missing.
+torch calls ``autoload`` at the end of its own import, in every process of the environment. This
+module is therefore outside the package, and imports that only for a program that uses Papilio.
 """
 
 import importlib
 import importlib.metadata
 import importlib.util
+import os
 import sys
 import warnings
+from typing import Any
 
 _NOT_AVAILABLE = 'backend "papilio" is not available'
 _EXIT_USAGE = 64
@@ -29,20 +30,32 @@ _COMMANDS = {
     "bench": ("papilio.bench.__main__", "collectives measured, beside other backends"),
 }
 _WITHOUT_TORCH = ("bittensor", "invite", "scores", "top")
+# With these, `papilio run` asks for hooks that must precede the script's init_process_group().
+_LAUNCHER_VARIABLES = ("PAPILIO_BACKEND", "PAPILIO_STEPS", "PAPILIO_INVITATION")
+
+
+def _create(dist_options: Any, pg_options: Any) -> Any:
+    import papilio
+
+    return papilio._create(dist_options, pg_options)
 
 
 def register() -> None:
-    """Group ``torch.distributed.backends``: called when a program first asks for "papilio"."""
-    import papilio
+    """Makes "papilio" known to torch. Entry point of the group ``torch.distributed.backends``."""
+    import torch.distributed as dist
 
-    papilio._register()
+    if "PAPILIO" not in dist.Backend._plugins:
+        devices = ["cpu", "cuda"]
+        dist.Backend.register_backend("papilio", _create, extended_api=True, devices=devices)
 
 
 def autoload() -> None:
-    """Group ``torch.backends``: importing the package registers the backend."""
+    """Entry point of the group ``torch.backends``. An exception here would end ``import torch``."""
     try:
-        import papilio  # noqa: F401
-    except ImportError as error:
+        register()
+        if any(map(os.environ.get, _LAUNCHER_VARIABLES)):
+            import papilio  # noqa: F401
+    except Exception as error:
         warnings.warn(f"{_NOT_AVAILABLE}: {error}", stacklevel=2)
 
 

@@ -10,6 +10,7 @@ import hashlib
 
 import torch.distributed as dist
 
+import papilio_entry as _entry
 from papilio import _environment, _native, _torch_compat, _version
 from papilio._api import (
     ban,
@@ -225,13 +226,6 @@ def _create(dist_options, pg_options):
     return backend
 
 
-def _register() -> None:
-    """Makes "papilio" known to torch."""
-    if "PAPILIO" in dist.Backend._plugins:
-        return
-    dist.Backend.register_backend("papilio", _create, extended_api=True, devices=["cpu", "cuda"])
-
-
 @atexit.register
 def _shutdown_all() -> None:
     # Interpreter exit without destroy_process_group: end the threads while Python still works.
@@ -247,7 +241,7 @@ def _shutdown_all() -> None:
     _anew.finish()
 
 
-_register()
+_entry.register()
 _launched.install()
 if _member.is_invited():
     _member.prepare_torch()

@@ -125,6 +125,30 @@ def test_the_command_with_another_torch(tmp_path):
     assert text.startswith("papilio: papilio was built for torch 1.0") and text.count("\n") == 1
 
 
+WITHOUT_IMPORT = """
+import sys, torch, torch.distributed as dist
+print([name for name in sys.modules if name.startswith("papilio")], flush=True)
+dist.init_process_group("papilio", store=dist.HashStore(), rank=0, world_size=1)
+dist.all_reduce(torch.ones(1))
+print(dist.get_backend())
+"""
+
+
+@pytest.mark.quick
+def test_torch_loads_the_package_only_for_a_group():
+    assert output(sys.executable, "-c", WITHOUT_IMPORT) == "['papilio_entry']\npapilio\n"
+
+
+@pytest.mark.parametrize("launched", [{}, {"PAPILIO_BACKEND": "papilio"}])
+def test_a_broken_package_does_not_break_torch(tmp_path, launched):
+    (tmp_path / "papilio.py").write_text("raise AttributeError('this Python lacks a call')")
+    begin = f"import sys; sys.path.insert(0, {str(tmp_path)!r})"
+    text = output(sys.executable, "-c", begin + WITHOUT_IMPORT, status=1, **launched)
+    of_import, _, of_group = text.partition("['papilio_entry']\n")
+    assert ("is not available: this Python lacks a call" in of_import) == bool(launched)
+    assert of_group.endswith("AttributeError: this Python lacks a call\n")
+
+
 def test_an_older_cxx_library_is_named_as_the_cause(tmp_path):
     """The extension is linked against a libstdc++ that is newer than any real one."""
     package = tmp_path / "papilio"
