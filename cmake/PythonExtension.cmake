@@ -30,7 +30,7 @@ target_include_directories(papilio_python_headers SYSTEM INTERFACE
 
 # papilio/_keys.so links no torch.
 add_library(papilio_keys MODULE csrc/keys/module.cpp csrc/keys/miner.cpp
-                                csrc/keys/pieces.cpp)
+                                csrc/keys/pieces.cpp csrc/keys/system_calls.cpp)
 set_target_properties(papilio_keys PROPERTIES
   OUTPUT_NAME _keys PREFIX "" LIBRARY_OUTPUT_DIRECTORY "${PAPILIO_PYTHON_OUTPUT}"
   SKIP_BUILD_RPATH ${PAPILIO_WHEEL})

@@ -1,4 +1,4 @@
-"""Ed25519 keys, tickets, TLS sessions and codecs. Invalid input raises ValueError."""
+"""Ed25519 keys, tickets, TLS sessions, codecs and system calls. Invalid input raises ValueError."""
 
 import numpy as np
 
@@ -15,6 +15,14 @@ def make_proof(owner: bytes, ticket: bytes, ticket_seed: bytes, seed: bytes, /) 
 def check_proof(owner: bytes, key: bytes, proof: bytes, /) -> _Terms: ...
 def is_private(address: str, /) -> bool: ...
 def crc32c(data: bytes | memoryview, before: int, /) -> int: ...
+
+# conda-forge's Python lacks these in `socket`, `os` and `fcntl`. They raise OSError.
+TCP_NOTSENT_LOWAT: int
+
+def pidfd_open(pid: int, /) -> int: ...
+def memfd_create(name: str, /) -> int: ...  # closes on exec, and can be sealed
+def seal(descriptor: int, /) -> None: ...  # against writes and changes of its size
+def is_sealed(descriptor: int, /) -> bool: ...
 
 PIECE_BYTES: int
 _Coded = bytes | np.ndarray  # an array is raw

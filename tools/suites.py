@@ -119,6 +119,8 @@ SUITES = {
     "trainer-diloco": entry("Fine-tune distilgpt2 with the Trainer on three invited members",
                             "extension", f"{FRAMEWORKS}/environment.sh",
                             f"{FRAMEWORKS_PYTHON} {FRAMEWORKS}/trainer_diloco.py"),
+    "conda": entry("Run jobs under conda-forge's Python; needs micromamba", "extension",
+                   f"{PYTEST} tests/conda"),
     "packages": entry("Try every way to install", "wheel", f"{PYTHON} tools/packages.py"),
     "wheels": entry("Build the wheel and try it with each torch (3 GB each)", "wheel",
                     f"{PYTHON} tools/packages.py wheel"),

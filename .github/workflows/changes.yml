@@ -22,7 +22,7 @@ jobs:
           fetch-depth: 0
       - uses: ./.github/actions/toolchain
       # The tests of network faults create namespaces.
-      - run: sudo CI=true .ci/run
+      - run: sudo env "PATH=$PATH" CI=true .ci/run
 
   without-root:
     runs-on: ubuntu-24.04

@@ -234,7 +234,7 @@ void AsioControlPlane::onPeerEnd(Peer& peer, std::error_code error, bool broken_
 }
 
 void AsioControlPlane::watchProcess(Peer& peer) {
-  const int fd = static_cast<int>(syscall(kPidfdOpen, static_cast<pid_t>(peer.hello.pid), 0));
+  const int fd = openPidfd(static_cast<int>(peer.hello.pid));
   if (fd < 0) return;  // gone already, or an old kernel: the connection itself will tell
   peer.pidfd.emplace(io_);
   std::error_code refused;
@@ -442,5 +442,7 @@ std::unique_ptr<engine::ControlPlane> makeControlPlane(Config config,
                              "; is the limit of file descriptors (ulimit -n) too small?");
   }
 }
+
+int openPidfd(int pid) { return static_cast<int>(syscall(kPidfdOpen, pid, 0)); }
 
 }  // namespace papilio::control

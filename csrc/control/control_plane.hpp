@@ -53,6 +53,9 @@ std::unique_ptr<engine::ControlPlane> makeControlPlane(Config config,
                                                        engine::ControlObserver& observer,
                                                        engine::DriveLock& drive_lock);
 
+// Returns a descriptor, or -1 and sets errno.
+int openPidfd(int pid);
+
 // Equal for processes that share a kernel and a pid namespace: there pidfd works.
 std::string hostIdentity();
 

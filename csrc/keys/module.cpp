@@ -4,6 +4,7 @@
 #include "keys/convert.hpp"
 #include "keys/miner.hpp"
 #include "keys/pieces.hpp"
+#include "keys/system_calls.hpp"
 #include "tls/identity.hpp"
 
 namespace papilio::keys {
@@ -55,4 +56,5 @@ PYBIND11_MODULE(_keys, m) {
   papilio::keys::bindKeys(m);
   papilio::keys::bindMiner(m);
   papilio::keys::bindPieces(m);
+  papilio::keys::bindSystemCalls(m);
 }

@@ -14,6 +14,7 @@ import sys
 import time
 from collections.abc import Sequence
 
+from papilio import _native
 from papilio._backend.runtime import _launched, _step_table
 from papilio._backend.runtime._heartbeat import Record
 from papilio._backend.runtime._notes import Inbox
@@ -110,7 +111,7 @@ class Processes(contextlib.ExitStack):
         is_restart = rank in self.children or generation
         earlier_code = self._first_code.variables() if self._first_code and is_restart else {}
         try:
-            descriptor = self._records[rank] = os.memfd_create("papilio-heartbeat")
+            descriptor = self._records[rank] = _native.keys().memfd_create("papilio-heartbeat")
             os.ftruncate(descriptor, ctypes.sizeof(Record))
             record = Record.of(descriptor)
             record.generation = generation

@@ -140,8 +140,10 @@ def limits() -> list:
     else:
         out.append(_bad("limits", text, "as root, raise the hard limit: ulimit -n 65536"))
     try:
-        os.close(os.pidfd_open(os.getpid()))
+        os.close(_native.keys().pidfd_open(os.getpid()))
         out.append(_ok("limits", "pidfd: a dead rank of this host is seen at once"))
+    except ImportError:
+        return out  # told under "versions"
     except OSError as error:
         out.append(
             _bad(
@@ -151,7 +153,7 @@ def limits() -> list:
             )
         )
     try:
-        os.close(os.memfd_create("papilio-doctor"))
+        os.close(_native.keys().memfd_create("papilio-doctor"))
         free = min(_available_memory(), _shared_limit())
         text = f"shared memory (memfd): {free / (1 << 30):.1f} GiB free"
         out.append(

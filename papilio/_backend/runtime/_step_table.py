@@ -8,6 +8,7 @@ rank 0 pause at each tick, until it has looked at the script's checkpoints.
 import mmap
 import os
 
+from papilio import _native
 from papilio._backend.runtime._job_size import MAX_RANKS
 
 VARIABLE = "PAPILIO_STEPS"
@@ -25,7 +26,7 @@ class StepTable:
 
     @classmethod
     def create(cls, watches_checkpoints: bool) -> "StepTable":
-        descriptor = os.memfd_create("papilio-steps")
+        descriptor = _native.keys().memfd_create("papilio-steps")
         os.ftruncate(descriptor, _BYTES)
         table = cls(descriptor)
         table._cells[_WATCHES] = watches_checkpoints

@@ -2,19 +2,18 @@
 
 import contextlib
 import ctypes
-import fcntl
 import mmap
 import os
 import weakref
 
 import torch
 
+from papilio import _native
 from papilio._backend.runtime._host_backend import meeting_folder
 from papilio._state.checksum import checksum
 from papilio._state.memory import pinned_buffer
 
 _NAME = "papilio-outer"
-_SEALS = fcntl.F_SEAL_WRITE | fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW
 _MAP_FIXED = 0x10
 _SEGMENTS = 16  # per array at most, because each one takes a descriptor
 _SMALLEST_SEGMENT = 1 << 20  # bytes
@@ -30,7 +29,7 @@ def _open_equal(link: str, data: torch.Tensor) -> int | None:
         # The link may name a descriptor that has since been used for something else.
         if os.readlink(os.readlink(link)).startswith(f"/memfd:{_NAME}"):
             file = stack.enter_context(open(link, "rb"))
-            sealed = fcntl.fcntl(file, fcntl.F_GET_SEALS) & _SEALS == _SEALS
+            sealed = _native.keys().is_sealed(file.fileno())
             if sealed and os.fstat(file.fileno()).st_size == len(data):
                 theirs = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
                 if torch.equal(torch.frombuffer(theirs, dtype=torch.int64), data.view(torch.int64)):
@@ -42,11 +41,11 @@ class _Publication:
     """A sealed copy of some bytes, which other processes find through a link while it lives."""
 
     def __init__(self, data: torch.Tensor) -> None:
-        self.descriptor = os.memfd_create(_NAME, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        self.descriptor = _native.keys().memfd_create(_NAME)
         weakref.finalize(self, os.close, self.descriptor)
         with open(self.descriptor, "wb", closefd=False) as file:
             file.write(data.numpy())
-        fcntl.fcntl(self.descriptor, fcntl.F_ADD_SEALS, _SEALS)
+        _native.keys().seal(self.descriptor)
 
     def publish(self, link: str) -> None:
         target, temporary = f"/proc/{os.getpid()}/fd/{self.descriptor}", f"{link}-{os.getpid()}"

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Container, Mapping
 from typing import Any, cast
 
+from papilio import _native
 from papilio._miners.rules import messages
 
 _PREFIX = struct.Struct("<IB")  # a frame's length and kind; see csrc/control/connection.hpp
@@ -52,7 +53,7 @@ class Connection(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
         if self.why:  # it was closed while it dialled
             return self._transport.abort()
-        options = {socket.TCP_NOTSENT_LOWAT: struct.pack("i", _UNSENT)}
+        options = {_native.keys().TCP_NOTSENT_LOWAT: struct.pack("i", _UNSENT)}
         for option, value in (options | {socket.TCP_CONGESTION: b"bbr"}).items():
             with contextlib.suppress(OSError):
                 transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, option, value)
