@@ -15,7 +15,7 @@ from papilio._elastic.stragglers import Stragglers
 from papilio._elastic.values import Values
 from papilio._job.audits.steps import Steps, Terms
 from papilio._job.checks.check import Check, why_replicas_may_differ
-from papilio._job.checks.gradients import Gradients
+from papilio._job.checks.gradients import Gradients, averages_after_backward
 from papilio._job.checks.judge import Row
 from papilio._job.checks.pipelines import PipelineWatch
 from papilio._job.checks.substitutes import Substitutes
@@ -137,6 +137,7 @@ class SyncTraining:
                 replica.say_once(f"the continuous check is off, because {why}")
                 checks = False
         self.gradients.measures = checks
+        self.gradients.batches = averages_after_backward(replica)
         if checks or driven or replica.grid:
             self.gradients.watch(replica.parameters())
             self._hooks.add_scalers(companions.scalers_in(replica.things.values()))

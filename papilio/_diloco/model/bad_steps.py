@@ -5,7 +5,7 @@ import math
 from typing import Any, NamedTuple
 
 from papilio._diloco.model.replica import OuterReplica
-from papilio._job.checks.gradients import norm_of_gradients
+from papilio._job.checks.norms import norm_of_gradients
 from papilio._job.skips import TOO_LATE, Skips
 from papilio._membership.membership import Membership
 from papilio._state import finite

@@ -9,8 +9,8 @@ import torch
 
 from papilio._backend.group.table import Table
 from papilio._errors import Diverged
-from papilio._job.checks.gradients import norm_of_gradients
 from papilio._job.checks.judge import Evidence, Judge, Row
+from papilio._job.checks.norms import norm_of_gradients
 from papilio._job.transfer.sync import synchronize
 from papilio._membership.membership import Membership
 from papilio._state import finite, modules, subclasses

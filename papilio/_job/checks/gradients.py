@@ -1,6 +1,6 @@
 """Hooks that see this rank's own gradients before they are accumulated and averaged."""
 
-import math
+import functools
 import time
 from collections.abc import Callable, Iterable
 
@@ -8,39 +8,25 @@ import torch
 from torch.autograd.graph import get_gradient_edge
 
 from papilio import _native
+from papilio._job.checks.norms import Norms
 from papilio._state import dtensors
+from papilio._state.replica import Replica
 
 _after_backward = torch.autograd.Variable._execution_engine.queue_callback
 
 
-def _norm_of(gradient: torch.Tensor) -> torch.Tensor | float:
-    """Stays a tensor on a GPU, where reading it would stall the backward pass."""
-    gradient = dtensors.local(gradient)  # the norm of a DTensor would be a collective
-    values = gradient._values() if gradient.is_sparse else gradient.detach()
-    if values.is_cpu and values.dtype == torch.float32 and not torch.is_autocast_enabled("cpu"):
-        flat = values.reshape(-1)
-        return math.sqrt(flat.dot(flat).item())  # several times faster than vector_norm
-    norm = torch.linalg.vector_norm(values, dtype=torch.promote_types(values.dtype, torch.float32))
-    return norm.item() if norm.is_cpu else norm
-
-
-def _total(norms: list) -> torch.Tensor | float:
-    """It is inf if a norm is not finite."""
-    total = math.hypot(*(norm for norm in norms if isinstance(norm, float)))
-    if not (tensors := [norm for norm in norms if not isinstance(norm, float)]):
-        return math.inf if math.isnan(total) else total
-    squares = torch.stack([norm.to(tensors[0].device) for norm in tensors]).double().square()
-    return (squares.sum() + total * total).sqrt().nan_to_num(math.inf, math.inf)
-
-
-def norm_of_gradients(parameters: Iterable[torch.Tensor]) -> float:
-    gradients = (p.grad for p in parameters if p.grad is not None)
-    return float(_total(list(map(_norm_of, gradients))))
+def averages_after_backward(replica: Replica) -> bool:
+    """DDP and FSDP2 average copies. A script's own hook could average a gradient in place, and so
+    do DDP's first pass with a static graph and its reducer for compiled autograd."""
+    if replica.wrappers:
+        return not any(ddp.static_graph or ddp._use_python_reducer for ddp in replica.wrappers)
+    return replica.grid is not None and not replica.grid.is_declared
 
 
 class Gradients:
     def __init__(self, on_backward: Callable[[], None]) -> None:
         self.measures = False
+        self.batches = False  # a gradient stays unchanged in its pass, so its norm can wait
         self.weight = 1.0  # of what backward passes contribute
         self.is_ignored = False  # the script has skipped the batch, so its norm says nothing
         self.waited = 0.0  # seconds that backward passes have waited for DDP's averages
@@ -50,7 +36,7 @@ class Gradients:
         self.on_backward_end: Callable[[], None] = lambda: None
         self._on_backward = on_backward
         self._hooks: dict[int, tuple] = {}  # also keeps the autograd nodes alive
-        self._norms: list = []
+        self._norms = Norms()
         self._closed = False
         self._latest: float | None = None  # when the running backward pass last gave a gradient
 
@@ -63,14 +49,15 @@ class Gradients:
                 continue
             node = get_gradient_edge(parameter).node  # a change of dtype or device replaces it
             if id(node) not in self._hooks:
-                self._hooks[id(node)] = (node, node.register_prehook(self._on_gradient))
+                hook = functools.partial(self._on_gradient, id(node))
+                self._hooks[id(node)] = (node, node.register_prehook(hook))
 
     def watch_gathered(self, parameters: Iterable[torch.Tensor]) -> None:
         """FSDP computes gradients for gathered copies of the parameters, which it reuses."""
         for parameter in parameters:
             if parameter.requires_grad and id(parameter) not in self._hooks and not self._closed:
-                hook = parameter.register_hook(lambda g: (self._on_gradient((g,)) or (g,))[0])
-                self._hooks[id(parameter)] = (parameter, hook)
+                hook = functools.partial(self._on_tensor, id(parameter))
+                self._hooks[id(parameter)] = (parameter, parameter.register_hook(hook))
 
     def close(self) -> None:
         self._closed = True
@@ -78,14 +65,21 @@ class Gradients:
             hook.remove()
         self._hooks.clear()
 
-    def _on_gradient(self, gradients: tuple) -> tuple | None:
+    def _on_tensor(self, key: int, gradient: torch.Tensor) -> torch.Tensor:
+        return (self._on_gradient(key, (gradient,)) or (gradient,))[0]
+
+    def _on_gradient(self, key: int, gradients: tuple) -> tuple | None:
         if gradients[0] is None:
             return None
         if self._latest is None:
             self._on_backward()
             _after_backward(lambda: _after_backward(self._on_end))  # behind DDP's own callback
         if self.measures and not self.is_ignored:
-            self._norms.append(_norm_of(gradients[0]))
+            self._norms.add(gradients[0], key)
+            if self.batches:
+                self._norms.launch_after_backward()
+            else:
+                self._norms.launch()
         self._latest = time.monotonic()
         if self.weight == 1:
             return None
@@ -100,5 +94,5 @@ class Gradients:
 
     def take_norm(self) -> torch.Tensor | float:
         """The norm of all gradients since the last call: inf if not finite, -1 without any."""
-        norms, self._norms, self._latest = self._norms, [], None
-        return _total(norms) if norms else -1.0
+        self._latest = None
+        return self._norms.take()
