@@ -4,6 +4,8 @@
 #include <cstdint>
 #include <cstring>
 
+#include "faults.hpp"
+
 namespace stand_in::nccl {
 
 namespace {
@@ -26,7 +28,10 @@ void fold(const Communicator& communicator, Op op, std::size_t offset, std::byte
     if (op == Op::max) combine([](T a, T b) { return std::max(a, b); });
     if (op == Op::min) combine([](T a, T b) { return std::min(a, b); });
   }
-  for (std::size_t i = 0; op == Op::average && i < count; ++i) result[i] /= communicator.size();
+  for (std::size_t i = 0; op == Op::average && i < count; ++i) {
+    result[i] /= static_cast<T>(communicator.size());
+  }
+  if (count > 1 && environmentHas("STAND_IN_WRONG", "nccl")) result[count / 2] += T{1};
 }
 
 // The size of a rank's share of a slot. It is a multiple of every element's size.
@@ -41,6 +46,8 @@ Reduction::Reduction(Type type, Op op) : op_(op) {
   if (type == Type::uint8) fold_ = &fold<std::uint8_t>;
   if (type == Type::int32) fold_ = &fold<std::int32_t>;
   if (type == Type::int64) fold_ = &fold<std::int64_t>;
+  if (type == Type::half) fold_ = &fold<_Float16>;
+  if (type == Type::bfloat) fold_ = &fold<__bf16>;
   if (type == Type::float32) fold_ = &fold<float>;
   if (type == Type::float64) fold_ = &fold<double>;
 }

@@ -51,7 +51,9 @@ void standInSpoil(const char* target, const char* fault, int skipped) {
 
 namespace stand_in {
 
-std::string takeFault(const std::string& target) { return armedFaults().take(target); }
+std::string takeFault(const std::string& target) {
+  return environmentHas("STAND_IN_WRONG", target.c_str()) ? "wrong" : armedFaults().take(target);
+}
 
 bool fireFault(const std::string& fault) {
   if (fault.empty()) return true;

@@ -40,6 +40,15 @@ Result usedAfterAbort(const char* call) {
   return kInvalidUsage;
 }
 
+// NCCL refuses ranks with equal numbers.
+int identityOfGpu(int rank) {
+  if (stand_in::environmentHas("NCCL_MULTI_RANK_GPU_ENABLE", "1")) return rank;
+  const char* host = std::getenv("NCCL_HOSTID");
+  const std::size_t hash = std::hash<std::string_view>()(host != nullptr ? host : "");
+  return static_cast<int>(hash % (1 << 26)) * stand_in::kDevices +
+         stand_in::visibleDevices().at(stand_in::currentDevice());
+}
+
 // The calls of a group are launched at its end, and the receives go last.
 struct Launch {
   Communicator* communicator;
@@ -138,8 +147,8 @@ Result ncclCommInitRankConfig(Communicator** out, int size, UniqueId id, int ran
   const char* multicast = std::getenv("NCCL_NVLS_ENABLE");
   if (multicast == nullptr || std::strcmp(multicast, "0") != 0) machine().count("nccl_multicast");
   machine().count("nccl_communicators");
-  const int gpu = stand_in::visibleDevices().at(stand_in::currentDevice());
-  *out = new Communicator(id.path, rank, size, gpu, std::chrono::duration<double>(start_seconds));
+  *out = new Communicator(id.path, rank, size, identityOfGpu(rank),
+                          std::chrono::duration<double>(start_seconds));
   (*out)->is_blocking = config == nullptr || config->blocking != 0;
   if (!(*out)->is_blocking) return kInProgress;
   (*out)->awaitStart();

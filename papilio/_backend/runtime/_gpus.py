@@ -88,8 +88,11 @@ def identify(host_backend: str, index: int) -> int:
 @functools.cache
 def _number_of(index: int) -> int:
     """The index differs between ranks that see different GPUs, but the UUID does not."""
-    uuid = str(torch.cuda.get_device_properties(index).uuid)
-    return int.from_bytes(hashlib.blake2s(uuid.encode(), digest_size=8).digest(), "little") | 1
+    name = f"{torch.cuda.get_device_properties(index).uuid} {os.environ.get('NCCL_HOSTID', '')}"
+    is_sharing_enabled = os.environ.get("NCCL_MULTI_RANK_GPU_ENABLE") == "1"
+    if is_sharing_enabled and torch.cuda.nccl.version() >= (2, 30):
+        name += f" {os.getpid()}"
+    return int.from_bytes(hashlib.blake2s(name.encode(), digest_size=8).digest(), "little") | 1
 
 
 @functools.cache
