@@ -127,9 +127,3 @@ if(PAPILIO_BENCH)
                           benchmark::benchmark benchmark::benchmark_main)
   endif()
 endif()
-
-if(PAPILIO_TESTS)
-  # Not part of `all`: `make gpu-check` builds and runs it.
-  add_executable(papilio_kernel_check EXCLUDE_FROM_ALL tests/unit/cuda/device/kernel_check.cpp)
-  target_link_libraries(papilio_kernel_check PRIVATE papilio_cuda)
-endif()

@@ -119,7 +119,7 @@ format: setup
 
 # Without a GPU, the exit status is 3, which make turns into 2.
 gpu-check: extension
-	@$(if $(filter --stand-in --fake,$(ARGS)),$(MAKE) -s stand-in,true)
+	@$(if $(filter --stand-in,$(ARGS)),$(MAKE) -s stand-in,true)
 	@$(PY) tools/gpu_check.py $(ARGS)
 
 bench: extension

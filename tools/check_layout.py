@@ -103,8 +103,9 @@ LAYERS = [
     "_internet", "admission", "_internet.open",
     "_launch.clock", "_launch.nodes",
     "_launch.output", "_launch.placement", "_launch.rendezvous", "_launch.recovery", "_launch",
-    "_api", "__init__", "integrations._bittensor", "integrations", "bench", "doctor", "invite",
-    "pardon", "revoke", "run", "scores", "top", "integrations._bittensor.command", "__main__",
+    "_api", "__init__", "integrations._bittensor", "integrations", "bench", "bench.gpus",
+    "doctor", "invite", "pardon", "revoke", "run", "scores", "top",
+    "integrations._bittensor.command", "__main__",
 ]  # fmt: skip
 # These parts stand side by side, so the first of a pair may not import the second either.
 SIDE_BY_SIDE = {

@@ -5,15 +5,21 @@ import dataclasses
 import json
 import os
 import sys
+import tempfile
 import textwrap
+import time
 
 from papilio import _native, _options
 from papilio._backend.runtime._status import exit_statuses
 from papilio._launch import invited_flags
-from papilio.doctor import facts, join, trial
+from papilio.bench import output
+from papilio.doctor import facts, gpu_flags, join, trial
 
 _WIDTH = 110
 _INDENT = 13
+_NO_GPU = 3
+_REPORT_FORMAT = 1
+_LONGEST_LOG = 1 << 20  # bytes
 
 _EPILOG = """\
 The trial starts two ranks of this host per transport and lets them average 4 KiB and 4 MiB; it
@@ -22,11 +28,16 @@ takes some seconds, most of them to import torch. Nothing else is started or cha
 With --join, it instead connects to the members of a job and exchanges test data with one of them
 for four seconds. It does not join the job.
 
+With --gpus, it checks Papilio's kernels and NCCL, trains a GPT through a kill and a return, and
+times collectives and steps beside NCCL. One GPU is enough, and the GPUs should be idle. It writes a
+report with the findings, the versions, the settings and the ranks' log.
+
 """
 _STATUSES: dict[int | str, str] = {
     0: "nothing is wrong",
     1: "there is a problem, which a line that begins with !! describes",
     2: "wrong arguments",
+    _NO_GPU: "with --gpus, torch can use no GPU",
 }
 
 
@@ -67,8 +78,7 @@ def _trial(lane: str) -> facts.Line:
     )
 
 
-def _print(lines: list) -> None:
-    topic = ""
+def _print(lines: list, topic: str = "") -> None:
     for line in lines:
         head = line.topic if line.topic != topic else ""
         topic = line.topic
@@ -91,28 +101,78 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument("--json", action="store_true", help="print the findings as JSON")
     parser.add_argument("--join", metavar="FILE|CODE", help="examine the way into this job")
     invited_flags.add_member_flags(parser)
+    gpu_flags.add(parser)
     return parser
 
 
+def _of_this_machine() -> list:
+    return facts.host() + _settings() + facts.limits() + facts.interfaces() + facts.devices()
+
+
+def _verdict(lines: list) -> str:
+    problems = sum(line.problem for line in lines)
+    return f"{problems} problem{'s' * (problems != 1)}" if problems else "nothing is wrong"
+
+
+def _examine_gpus(options: argparse.Namespace, lines: list, began: float) -> int:
+    """Prints each finding at once, because the whole takes minutes."""
+    from papilio.doctor import gpus
+
+    show = (lambda *_: None) if options.json else _print
+    show(lines)
+    status = 0
+    with tempfile.TemporaryFile("a+b", buffering=0) as log:
+        examination = gpus.Examination(options, began, log)
+        try:
+            for line in [] if lines[0].problem else examination.lines():
+                show([line], lines[-1].topic)
+                sys.stdout.flush()
+                lines.append(line)
+        except gpus.NoGpu as error:
+            advice = "check nvidia-smi, CUDA_VISIBLE_DEVICES and that torch is built for CUDA"
+            lines.append(facts.Line("GPUs", str(error), True, advice))
+            show(lines[-1:])
+            status = _NO_GPU
+        except KeyboardInterrupt:
+            lines.append(facts.Line("GPUs", "the checks were interrupted", True))
+            show(lines[-1:])
+        log.seek(max(0, log.seek(0, os.SEEK_END) - _LONGEST_LOG))
+        logged = log.read().decode(errors="replace").splitlines()
+    findings = [dataclasses.asdict(line) for line in lines]
+    seconds = round(time.monotonic() - began)
+    report = {"format": _REPORT_FORMAT, "seconds": seconds, "findings": findings}
+    report |= examination.report | {"log": logged}
+    output.write(options.output, json.dumps(report, indent=1) + "\n")
+    if options.json:
+        print(json.dumps(findings, indent=1))
+    else:
+        unchecked = sum(line.topic == gpus.NOT_CHECKED for line in lines)
+        ending = f"{_verdict(lines)}, {unchecked} not checked; the report is {options.output}"
+        print("", *filter(None, [examination.tables(), ending]), sep="\n\n")
+    return status or int(any(line.problem for line in lines))
+
+
 def main(arguments=None) -> int:
+    began = time.monotonic()
     parser = build_parser()
     options = parser.parse_args(arguments)
+    gpu_flags.check(parser, options)
     joins = invited_flags.check(parser, options)
     lines = facts.versions()
+    if options.gpus:
+        return _examine_gpus(options, lines + _of_this_machine(), began)
     if joins:
         lines += [] if lines[0].problem else join.examine(options)
     else:
-        lines += facts.host() + _settings() + facts.limits()
-        lines += facts.interfaces() + facts.devices() + facts.tools()
+        lines += _of_this_machine() + facts.tools()
         if not options.no_trial and not lines[0].problem:
             lines += [_trial(lane) for lane in ("shm", "ucx")]
-    problems = sum(line.problem for line in lines)
     if options.json:
         print(json.dumps([dataclasses.asdict(line) for line in lines], indent=1))
     else:
         _print(lines)
-        print(f"\n{problems} problem{'s' * (problems != 1)}" if problems else "\nnothing is wrong")
-    return 1 if problems else 0
+        print(f"\n{_verdict(lines)}")
+    return int(any(line.problem for line in lines))
 
 
 if __name__ == "__main__":

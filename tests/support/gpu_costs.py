@@ -59,6 +59,22 @@ for sign in (-1, 1):
         step(model, optimizer, x)
 """
 
+# Two tokens keep a step cheap. The first two steps load kernels and compare all weights.
+ATTACHED_GPT = """
+from papilio.bench.gpus import gpt
+text = gpt.Text(2, 1, n)
+module = gpt.on_gpu(gpt.SCALES["124 M"]._replace(length=2))
+model = torch.nn.parallel.DistributedDataParallel(module, gradient_as_bucket_view=True)
+optimizer = torch.optim.SGD(model.parameters(), 0.0, foreach=True)
+def launches_of(steps):
+    for index in steps:
+        if index == 2: before = stand_in.counts()["kernels"]
+        step(model, optimizer, text.batch(index, rank))
+        after = stand_in.counts()["kernels"]
+    return (after - before) / 2
+result = -launches_of(range(4)) + launches_of(papilio.attach(model, optimizer).steps(4))
+"""
+
 DILOCO_ROUNDS = """
 model, x = layers(4, 512)
 optimizer, marks = torch.optim.SGD(model.parameters(), 0.01), []
@@ -108,6 +124,11 @@ def synchronizations():
     return [Cost("synchronizations that attach() adds to a step of 128 tensors", added, 1)]
 
 
+def launches():
+    (added,) = _run(ATTACHED_GPT, ranks=1)
+    return [Cost("launches that attach() adds to a step of a GPT with 148 tensors", added, 40)]
+
+
 def diloco():
     pinned, pageable = map(max, zip(*_run(DILOCO_ROUNDS), strict=True))
     return [
@@ -123,7 +144,7 @@ def pinned_memory():
 
 
 MEASUREMENTS = [one_host, *[two_hosts][: len(HOST_COUNTS) - 1], synchronizations, diloco]
-MEASUREMENTS.append(pinned_memory)
+MEASUREMENTS += [launches, pinned_memory]
 
 
 def parse_arguments():

@@ -7,6 +7,7 @@ import torch
 from cluster import STAND_IN, Cluster, Zygote
 
 from papilio.bench import hosts
+from papilio.bench.gpus.machines import nccl_variables
 
 DEVICE = "cuda" if os.environ.get("DEVICE_UNDER_TEST") == "cuda" else "stand-in"
 # For tests that run on one host and, with root, on two emulated ones.
@@ -34,12 +35,13 @@ def emulated(count):
 
 def visible_gpus():
     count = torch.cuda.device_count() if DEVICE == "cuda" else 8
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES") if DEVICE == "cuda" else None
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
     return visible.split(",") if visible else list(map(str, range(count)))
 
 
 class Gpus(Cluster):
-    """With a ``net``, the ranks fill its hosts in order, and each sees its host's GPUs."""
+    """With a ``net``, the ranks fill its hosts in order, and each sees its host's GPUs. If
+    there are too few GPUs, NCCL takes each rank for a host, so that it accepts them."""
 
     def __init__(self, n, net=None, environment=None, by_rank=None, **options):
         """``by_rank`` maps ranks to environment variables that only they get."""
@@ -58,6 +60,7 @@ class Gpus(Cluster):
                     "GROUP_RANK": str(host),
                     "CUDA_VISIBLE_DEVICES": ",".join(visible),
                 }
+                | nccl_variables("test", rank, n > len(gpus))
                 | (by_rank or {}).get(rank, {})
             )
         super().__init__(n, net=net, environment=environment, environments=own, **options)

@@ -1,11 +1,11 @@
-"""tools/gpu_check.py where no GPU is to be seen: one line, exit status 3, nothing built."""
+"""`make gpu-check` and the tests that need hardware, where no GPU is to be seen."""
 
 import os
 import pathlib
-import runpy
+import subprocess
 import sys
 
-import torch
+import pytest
 
 from bench.bed import forked
 
@@ -13,38 +13,22 @@ ROOT = pathlib.Path(__file__).resolve().parents[2]
 BLIND = os.environ | {"CUDA_VISIBLE_DEVICES": ""}
 
 
-def test_without_a_gpu_it_says_so(tmp_path):
-    output = tmp_path / "check.json"
-    done = forked.run(
-        [sys.executable, ROOT / "tools" / "gpu_check.py", "--output", output],
-        capture_output=True,
-        text=True,
-        env=BLIND,
-    )
-    assert done.returncode == 3, done
-    (line,) = done.stdout.splitlines()
-    assert line.startswith("gpu-check: no GPU was found (") and done.stderr == ""
-    assert not output.exists()
+def check(tmp_path, *flags):
+    command = [sys.executable, ROOT / "tools/gpu_check.py", "--output", tmp_path / "report", *flags]
+    return subprocess.run(command, capture_output=True, text=True, env=BLIND)
 
 
-def test_one_gpu_is_not_enough_for_nccl(monkeypatch):
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    run_check = runpy.run_path(str(ROOT / "tools" / "gpu_check.py"))["run_check"]
-    assert run_check("NCCL on one host", 1) == "NOT RUN (it needs 2 GPUs)"
+@pytest.mark.nightly
+def test_without_a_gpu_it_says_so_and_runs_no_test(tmp_path):
+    done = check(tmp_path)
+    assert done.returncode == 3 and "can use no GPU" in done.stdout and "passed" not in done.stdout
 
 
-def test_it_runs_every_program_of_the_stand_in_but_the_counts():
-    checks = runpy.run_path(str(ROOT / "tools" / "gpu_check.py"))["CHECKS"].values()
-    listed = {ROOT / check.tests.partition("::")[0] for check in checks}
-    assert all(path.exists() for path in listed)
-    left = set((ROOT / "tests/integration/gpu").glob("test_*.py")) - listed
-    assert {path.name for path in left} == {
-        "test_gpu_costs.py",
-        "test_gpu_pipeline.py",
-        "test_real_gpus.py",
-        "test_slice_faults.py",
-        "test_nccl_recovery.py",
-    }
+@pytest.mark.nightly
+@pytest.mark.parametrize(("word", "status"), [("host_staging", 0), ("nothing_has_this_name", 1)])
+def test_a_word_selects_tests(tmp_path, word, status):
+    done = check(tmp_path, "--stand-in", f"--only={word}")
+    assert done.returncode == status and ("1 passed" in done.stdout) == (status == 0), done.stdout
 
 
 def test_gpu_tests_are_said_not_to_run():

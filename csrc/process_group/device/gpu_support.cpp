@@ -119,6 +119,10 @@ std::shared_future<GpuSupport> gpuSupport(int index, const RouteChoice& choice) 
   return support;
 }
 
+std::vector<slices::KernelRate> checkKernels(int index, std::size_t bytes) {
+  return slices::measureKernels(testedDeviceAt(index), bytes);
+}
+
 std::unique_ptr<slices::AddressedRoute> openGpuRoute(slices::Device& device, GpuRoute route,
                                                      const RouteChoice& choice, Rank me,
                                                      slices::Rail rail, int socket) {

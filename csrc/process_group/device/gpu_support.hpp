@@ -11,6 +11,7 @@
 #include "engine/engine.hpp"
 #include "fault/attempt_vote.hpp"
 #include "slices/device.hpp"
+#include "slices/kernel_rates.hpp"
 #include "slices/rails.hpp"
 
 namespace papilio::pg {
@@ -34,6 +35,9 @@ struct GpuSupport {
 
 // The future holds an exception if the kernels cannot be used. The next call then tries again.
 std::shared_future<GpuSupport> gpuSupport(int index, const RouteChoice& choice);
+
+// Compares the kernels with the CPU, and measures them on buffers of that size. Blocks and throws.
+std::vector<slices::KernelRate> checkKernels(int index, std::size_t bytes);
 
 // `socket` tells the network interface for a forced route without a card; -1 stands for loopback.
 std::unique_ptr<slices::AddressedRoute> openGpuRoute(slices::Device& device, fault::GpuRoute route,

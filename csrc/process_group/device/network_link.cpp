@@ -76,8 +76,8 @@ const GpuSupport* NetworkLink::pollSupport(c10::Device device) {
     if (said.exchange(true)) return nullptr;
     config_.warn("Papilio's CUDA kernels cannot be used on " + device.str() + ": " +
                  firstLineOf(error.what()) +
-                 ". The CPU averages between the hosts instead, which is slower; `make gpu-check` "
-                 "shows more");
+                 ". The CPU averages between the hosts instead, which is slower; `papilio doctor "
+                 "--gpus` shows more");
     return nullptr;
   }
 }

@@ -95,6 +95,13 @@ void bindTraining(
   m.def("failed_updates", &failedUpdates);
   m.def("substitutes_in_losses", &substitutesInLosses);
   m.def("set_gpu_hooks", &setGpuHooks);
+  py::class_<slices::KernelRate>(m, "KernelRate")
+      .def_readonly("kernel", &slices::KernelRate::kernel)
+      .def_readonly("bytes_per_second", &slices::KernelRate::bytes_per_second)
+      .def_property_readonly("memory", [](const slices::KernelRate& rate) {
+        return rate.input == slices::Place::device ? "device" : "pinned";
+      });
+  m.def("check_kernels", &checkKernels, Unlocked());
   m.def("try_gpu_direct", &tryGpuDirect, Unlocked());
   m.def("set_obstacle_of_trial", &setObstacleOfTrial);
   m.def("obstacle_to_gpu_direct", &obstacleToGpuDirect, Unlocked());

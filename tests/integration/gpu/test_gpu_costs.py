@@ -13,7 +13,7 @@ def buckets_on_two_hosts():
 
 
 MEASUREMENTS = list(gpu_costs.MEASUREMENTS)
-CHEAP = [gpu_costs.one_host, gpu_costs.synchronizations]
+CHEAP = [gpu_costs.one_host, gpu_costs.synchronizations, gpu_costs.launches]
 if 2 in HOST_COUNTS:
     MEASUREMENTS += [buckets_on_two_hosts, gpu_costs_rows.gpu_direct]
     CHEAP += [buckets_on_two_hosts]

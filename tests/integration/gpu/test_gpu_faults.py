@@ -1,11 +1,12 @@
 """A rank whose GPU fails exits with a message, and the others continue."""
 
 import pytest
-from gpu_ranks import Gpus
+from gpu_ranks import Gpus, visible_gpus
 from scripts import await_line
 
 HEAD = "from diloco_scripts import *\nimport cuda_device as gpu\n"
-MESSAGES = {"fail": "because its GPU cuda:1 has failed", "hang": "cuda:1 has not finished"}
+GPU = f"cuda:{1 % len(visible_gpus())}"
+MESSAGES = {"fail": f"because its GPU {GPU} has failed", "hang": f"{GPU} has not finished"}
 
 # Rank 1's fault comes at the given place of the fourth step.
 DDP = """

@@ -10,9 +10,9 @@ IMPORTS = "from cluster import wait_until\nfrom overlap_models import *\n"
 
 @pytest.mark.nightly
 def test_gradients_equal_those_of_plain_fsdp():
-    """The stand-in's NCCL lacks the 16-bit types and PREMUL_SUM, so Papilio reduces those."""
+    """The stand-in's NCCL lacks PREMUL_SUM, so Papilio reduces those."""
     source = """
-names = ["narrow reduction", "float16", "divide factor", "forced sum"]
+names = ["divide factor", "forced sum"]
 staged = {name: case for name, case in CASES.items() if name in names}
 others = {name: case for name, case in CASES.items() if name not in names}
 result = compare(others, (2, 2), "cuda", backend_override={"shard": "nccl"})

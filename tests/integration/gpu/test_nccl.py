@@ -12,7 +12,6 @@ from device_ranks import (
     paths,
     require_whole,
 )
-from gpu_ranks import visible_gpus
 from scripts import await_line
 
 
@@ -32,7 +31,7 @@ def three(shared):
     ("options", "path"), [("", "host_backend"), ("host_backend='off'", "staging")]
 )
 def test_exact_sums_a_late_rank_ddp_and_a_kill(options, path):
-    with OnGpus(min(3, len(visible_gpus())), f"{SHORT_LIMITS}, {options}") as ranks:
+    with OnGpus(3, f"{SHORT_LIMITS}, {options}") as ranks:
         require_path(ranks, path)
 
 
@@ -160,10 +159,41 @@ def require_staging_with_one_line(ranks, speaker, text):
         assert len(staged()) == 1
 
 
+def sharing_a_gpu(*host_ids, **environment):
+    by_rank = {rank: {"NCCL_HOSTID": one, "LOCAL_RANK": "0"} for rank, one in enumerate(host_ids)}
+    return OnGpus(len(host_ids), by_rank=by_rank, environment=environment)
+
+
 def test_ranks_that_share_a_gpu_stage():
-    with OnGpus(2) as ranks:
-        ranks.run("torch.cuda.set_device(0)")
+    with sharing_a_gpu("a", "a") as ranks:
         require_staging_with_one_line(ranks, 0, "share a GPU")
+
+
+def test_ranks_that_share_a_gpu_use_nccl_if_it_takes_them_for_hosts():
+    with sharing_a_gpu("a", "b") as ranks:
+        ranks.reach("host_backend")
+        require_whole(ranks.reduced("1"))
+
+
+def test_only_a_new_nccl_accepts_several_ranks_on_a_gpu():
+    with sharing_a_gpu("a", "a", NCCL_MULTI_RANK_GPU_ENABLE="1") as ranks:
+        if ranks[0].run("result = torch.cuda.nccl.version() >= (2, 30)"):
+            ranks.reach("host_backend")
+            require_whole(ranks.reduced("1"))
+        else:
+            require_staging_with_one_line(ranks, 0, "share a GPU")
+
+
+@pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
+def test_a_programs_own_nccl_group_adds_types_of_two_bytes(dtype):
+    source = f"""
+group = dist.new_group(backend="nccl")
+x = (torch.arange(100_003, device="cuda") % 61 + rank).to(torch.{dtype})
+dist.all_reduce(x, group=group)
+result = torch.equal(x.cpu().long(), torch.arange(100_003) % 61 * 2 + 1)
+"""
+    with OnGpus(2) as ranks:
+        assert ranks.run(source) == [True, True]
 
 
 def test_a_program_with_nccl_groups_stages_unless_it_asks_for_nccl():

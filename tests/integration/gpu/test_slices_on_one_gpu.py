@@ -18,7 +18,7 @@ CALLS = (
 
 @pytest.mark.parametrize("size", tiers.cases([2, 3], ci=[2]))
 def test_exact_averages_ddp_and_a_kill(size):
-    with OnGpus(size, "gpu_direct='on'") as ranks:
+    with OnGpus(size, "gpu_direct='on', host_backend='off'") as ranks:
         ranks.run("torch.cuda.set_device(0)")
         ranks.reach("gpu_direct", interval=0.5)
         for call in CALLS:

@@ -1,4 +1,4 @@
-"""bench/remote_ranks.py names the host that fails, and leaves no process behind."""
+"""The agents of `papilio doctor --gpus` name the host that fails, and leave no process behind."""
 
 import contextlib
 import os
@@ -11,12 +11,13 @@ import sys
 import pytest
 from cluster import wait_until
 
-from bench import remote_ranks
+from papilio.bench.gpus import agents
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
+ROOT = pathlib.Path(__file__).resolve().parents[3]
 AGENT = """
-import os, pathlib, signal, subprocess
-from bench import remote_ranks
+import os, pathlib, signal, subprocess, papilio_entry
+papilio_entry._skip_package_init()
+from papilio.bench.gpus import agents
 
 def rank(action, folder):
     record = pathlib.Path(folder, "pids")
@@ -25,6 +26,8 @@ def rank(action, folder):
         record.with_suffix(".part").write_text(f"{os.getppid()} {os.getpid()} {child.pid}")
         record.with_suffix(".part").rename(record)
         os.kill(os.getpid(), signal.SIGSTOP)
+    if action == "raise":
+        raise ValueError("the cause\\nits details")
     while action == "fail":
         if record.exists():
             os._exit(7)
@@ -32,7 +35,7 @@ def rank(action, folder):
     return action
 
 print("a login banner", end="", flush=True)
-remote_ranks.serve({"rank": rank})
+agents.serve({"rank": rank})
 """
 COMMAND = ["env", f"PYTHONPATH={ROOT}", sys.executable, "-c", AGENT]
 
@@ -42,8 +45,8 @@ def call(folder, commands, actions, timeout=60):
         host: [{"action": action, "folder": str(folder)} for action in actions[host]]
         for host in commands
     }
-    with contextlib.closing(remote_ranks.Agents(commands)) as agents:
-        return agents.call("rank", calls, timeout)
+    with contextlib.closing(agents.Agents(commands)) as started:
+        return started.call("rank", calls, timeout)
 
 
 def assert_all_end(folder):
@@ -59,20 +62,25 @@ def test_results_come_by_host_and_call(tmp_path):
 
 
 def test_a_failure_ends_the_ranks_of_other_hosts(tmp_path):
-    with pytest.raises(remote_ranks.HostError, match="^b: local rank 1 ended with status 7"):
+    with pytest.raises(agents.HostError, match="^b: local rank 1 ended with status 7"):
         call(tmp_path, {"a": COMMAND, "b": COMMAND}, {"a": ["hang"], "b": ["return", "fail"]})
     assert_all_end(tmp_path)
 
 
+def test_an_exception_is_named(tmp_path):
+    with pytest.raises(agents.HostError, match="^a: local rank 0 .*: ValueError: the cause$"):
+        call(tmp_path, {"a": COMMAND}, {"a": ["raise"]})
+
+
 def test_a_hanging_rank_is_killed(tmp_path):
-    with pytest.raises(remote_ranks.HostError, match="^a: local rank 0 did not finish within 2 s"):
+    with pytest.raises(agents.HostError, match="^a: local rank 0 did not finish within 2 s"):
         call(tmp_path, {"a": COMMAND}, {"a": ["hang"]}, timeout=2)
     assert_all_end(tmp_path)
 
 
 def test_the_ranks_end_when_the_caller_is_killed(tmp_path):
     calls = {"a": [{"action": "hang", "folder": str(tmp_path)}]}
-    source = "from bench.remote_ranks import Agents\n"
+    source = "from papilio.bench.gpus.agents import Agents\n"
     source += f"Agents({{'a': {COMMAND}}}).call('rank', {calls}, 600)"
     with subprocess.Popen([sys.executable, "-c", source], cwd=ROOT) as caller:
         try:
@@ -90,23 +98,23 @@ def test_the_ranks_end_when_the_caller_is_killed(tmp_path):
     ],
 )
 def test_an_unreachable_host_is_named(tmp_path, launcher, says):
-    with pytest.raises(remote_ranks.HostError, match=says):
+    with pytest.raises(agents.HostError, match=says):
         call(tmp_path, {"a": COMMAND, "b": launcher}, {"a": ["return"], "b": ["return"]})
 
 
 def test_a_silent_launcher_is_killed(monkeypatch):
-    monkeypatch.setattr(remote_ranks, "_GRACE", 0.1)
-    with contextlib.closing(remote_ranks.Agents({"a": ["sleep", "600"]})) as agents:
-        with pytest.raises(remote_ranks.HostError, match="^a: no answer within 0.1 s"):
-            agents.call("rank", {"a": []}, 0.1)
-        launcher = agents._launchers["a"]
+    monkeypatch.setattr(agents, "_GRACE", 0.1)
+    with contextlib.closing(agents.Agents({"a": ["sleep", "600"]})) as started:
+        with pytest.raises(agents.HostError, match="^a: no answer within 0.1 s"):
+            started.call("rank", {"a": []}, 0.1)
+        launcher = started._launchers["a"]
     assert launcher.returncode == -9
 
 
 def test_only_ssh_gets_a_quoted_command():
     command = ["env", "A=two words", "python"]
-    through_ssh = remote_ranks.launch_command("ssh -p 22", "node", command)
+    through_ssh = agents.launch_command("ssh -p 22", "node", command)
     assert through_ssh[:4] == ["ssh", "-p", "22", "node"]
     assert shlex.split(" ".join(through_ssh[4:])) == command
-    through_srun = remote_ranks.launch_command("srun --nodelist={host} -N1", "node", command)
+    through_srun = agents.launch_command("srun --nodelist={host} -N1", "node", command)
     assert through_srun == ["srun", "--nodelist=node", "-N1", *command]

@@ -16,13 +16,15 @@ import signal
 import subprocess
 import sys
 import time
+import traceback
 from collections.abc import Callable, Sequence
 from multiprocessing.connection import Connection, wait
-from typing import Any
+from typing import IO, Any
 
 SSH = "ssh -o BatchMode=yes -o ConnectTimeout=20"
 _REPLY = "papilio-reply "  # login scripts and launchers also write to the standard output
-_GRACE = 10.0  # seconds for an agent's reply after its own time limit, and for its exit
+_IDLE_LIMIT = 3600.0  # seconds
+_GRACE = 5.0  # seconds for an agent's reply after its own time limit, and for its exit
 _PR_SET_PDEATHSIG = 1
 
 
@@ -41,7 +43,7 @@ def launch_command(launcher: str, host: str, command: Sequence[str]) -> list[str
 class Agents:
     """``commands`` has the whole command line of each host's agent. Methods raise HostError."""
 
-    def __init__(self, commands: dict[str, list[str]]) -> None:
+    def __init__(self, commands: dict[str, list[str]], log: IO[bytes] | None = None) -> None:
         self._launchers: dict[str, subprocess.Popen] = {}
         self._unread = dict.fromkeys(commands, b"")
         for host, command in commands.items():
@@ -51,6 +53,7 @@ class Agents:
                     bufsize=0,
                     stdin=subprocess.PIPE,
                     stdout=subprocess.PIPE,
+                    stderr=log,
                     start_new_session=True,
                 )
             except OSError as error:
@@ -91,7 +94,7 @@ class Agents:
                 launcher.wait(_GRACE)
             raise HostError(
                 f"{host}: the launcher ended with status {launcher.returncode}. The host must be "
-                "reachable without a password, and have this checkout, built, at the same path"
+                "reachable without a password, and have this Python and Papilio at the same path"
             )
         *lines, self._unread[host] = (self._unread[host] + data).split(b"\n")
         for line in lines:
@@ -115,7 +118,14 @@ class Agents:
 def _run_call(function: Callable[..., Any], arguments: dict, result: Connection) -> None:
     os.setpgid(0, 0)  # so that the agent can also kill this process's children
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    result.send(function(**arguments))  # it must fit into the pipe, which is read after the exit
+    try:
+        result.send(
+            function(**arguments)
+        )  # it must fit into the pipe, which is read after the exit
+    except Exception as error:
+        traceback.print_exc()
+        result.send(f"{type(error).__name__}: {error}".strip().partition("\n")[0][:500])
+        os._exit(1)  # exit handlers could wait for the other ranks
 
 
 def _answer(function: Callable[..., Any], calls: list[dict], timeout: float) -> dict:
@@ -133,7 +143,9 @@ def _answer(function: Callable[..., Any], calls: list[dict], timeout: float) -> 
             statuses = [process.exitcode for process in processes]
             for index, status in enumerate(statuses):
                 if status:
-                    return {"error": f"local rank {index} ended with status {status}"}
+                    receiver = pipes[index][0]
+                    cause = f": {receiver.recv()}" if status == 1 and receiver.poll() else ""
+                    return {"error": f"local rank {index} ended with status {status}{cause}"}
             if None not in statuses:
                 return {"results": [receiver.recv() for receiver, _ in pipes]}
             if time.monotonic() > deadline:
@@ -154,10 +166,8 @@ def serve(functions: dict[str, Callable[..., Any]]) -> None:
     """The agent's main loop. The process must not have initialized CUDA, because it forks."""
     replies = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)
-    idle_limit = None
     # If the network fails, the input may never close.
-    while wait([sys.stdin.fileno()], idle_limit) and (line := sys.stdin.readline()):
+    while wait([sys.stdin.fileno()], _IDLE_LIMIT) and (line := sys.stdin.readline()):
         request = json.loads(line)
         reply = _answer(functions[request["function"]], request["calls"], request["timeout"])
         print(f"\n{_REPLY}{json.dumps(reply)}", file=replies, flush=True)
-        idle_limit = request["timeout"] + 2 * _GRACE

@@ -1,0 +1,1 @@
+"""The measurements of ``papilio doctor --gpus``: collectives and training steps beside NCCL."""
