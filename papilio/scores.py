@@ -16,10 +16,12 @@ from papilio._membership.invitations import invitation, join_code
 from papilio._membership.invitations.folder import JobFolder
 
 EXIT_REFUSED = 1
+EXIT_TOO_SHORT = 2
 JSON_FORMAT = 1
 _STATUSES: dict[int | str, str] = {
     0: "the ledger is verified",
     EXIT_REFUSED: "the ledger or the receipts are refused, or the ledger lacks the receipts' work",
+    EXIT_TOO_SHORT: "the ledger is verified, but ends before some of the receipts",
     EXIT_USAGE: "wrong arguments",
     EXIT_CANNOT_START: "a file could not be read, or the plot could not be written",
 }
@@ -104,7 +106,8 @@ def read_trusted(path: str, trusted: list[str] | None) -> tuple[Chain, list[str]
     return chain, _trusted_jobs(chain, path, trusted), cut_line
 
 
-def _check_receipts(path: str, chain: Chain) -> bool:
+def _check_receipts(path: str, chain: Chain) -> int:
+    """Returns the exit status."""
     balances = receipts.check(os.path.expanduser(path), chain)
     if not balances:
         raise ValueError(f"{path} has no receipt")
@@ -118,12 +121,14 @@ def _check_receipts(path: str, chain: Chain) -> bool:
             _say(f"{found}, which covers its {count} receipts for {samples} samples")
         if later:
             _say(f"{later} more receipts are newer than the ledger; check them with a later copy")
-    return all(one.credited >= one.samples for one in balances)
+    if any(one.credited < one.samples for one in balances):
+        return EXIT_REFUSED
+    return EXIT_TOO_SHORT if any(one.later for one in balances) else 0
 
 
 def _show(options: argparse.Namespace, weights: Weights) -> int:
     chain, jobs, cut_line = read_trusted(options.ledger, options.trust)
-    is_complete = not options.receipts or _check_receipts(options.receipts, chain)
+    status = _check_receipts(options.receipts, chain) if options.receipts else 0
     if cut_line:
         _say(f"line {cut_line} is cut off and does not count; all lines before it are intact")
     tally, scores = chain.tally, chain.tally.scores(weights)
@@ -168,7 +173,7 @@ def _show(options: argparse.Namespace, weights: Weights) -> int:
         hint = "; run `pip install matplotlib`" if isinstance(error, ImportError) else ""
         _say(f"cannot write the plot {options.plot}: {error}{hint}")
         return EXIT_CANNOT_START
-    return 0 if is_complete else EXIT_REFUSED
+    return status
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -10,6 +10,7 @@ from papilio._state.records import Position
 
 # Of busy_timeout. A rank gives up a write that hangs before the others give up that rank.
 _STALL = 0.8
+_MOST_FAILURES = 3  # saves in a row
 
 
 class Saver:
@@ -18,6 +19,7 @@ class Saver:
         self._job = job
         self._equalize = equalize
         self._saved: tuple | None = None  # what an early save has seen
+        self._failures = ("", 0)  # the last good checkpoint, and the failed saves since
 
     @property
     def due(self) -> bool:
@@ -65,7 +67,19 @@ class Saver:
         try:
             self.save(self._job.position, waits=waits)
         except CheckpointError as error:
-            self._job.membership.say(f"{str(error).removeprefix('papilio: ')}. Training continues")
+            self.on_failure(error)
+
+    def on_failure(self, error: CheckpointError) -> None:
+        """A collective after a save that the script has not asked for. Raises the error if saves
+        keep failing, because a job without checkpoints could lose all of its work."""
+        last_good = self._job.position.last_good
+        own = 1 + (self._failures[1] if self._failures[0] == last_good else 0)
+        count = max([own, *self._job.group.gather(own).validators.values()])  # a newcomer has 1
+        self._failures = (last_good, count)
+        if count >= _MOST_FAILURES:
+            error.args = (f"{error}. The job stops, because {count} saves in a row have failed",)
+            raise error
+        self._job.membership.say(f"{str(error).removeprefix('papilio: ')}. Training continues")
 
     def review(self) -> None:
         """A collective, once per step, while a checkpoint is being written in the background."""

@@ -116,7 +116,7 @@ class DiLoCoCourse(Course):
             try:
                 self.job.save()
             except CheckpointError as error:
-                self._membership.say(f"{str(error).removeprefix('papilio: ')}. Training continues")
+                self.job._training.loop.saver.on_failure(error)
 
     def epochs(self) -> Generator[int, None, None]:
         yield from super().epochs()

@@ -298,6 +298,21 @@ def lose_counterpart(how, folder, steps):
     return {name: weight.full_tensor().tolist() for name, weight in model.named_parameters()}
 
 
+def lose_counterpart_at_every_step(folder, good_step):
+    """Rank 1 drops out of its replicate group in all other steps. Returns the step of the error."""
+    model, replicas, reader, run = tensor(network("tensor"))
+    optimizer = sgd(model)
+    job = papilio.attach(model, optimizer, replicas=replicas)
+    (counterparts,) = job._job.membership.averages.groups
+    with pytest.raises(papilio.Diverged, match="the last 20 steps were discarded"):
+        for step in job.steps(100):
+            if dist.get_rank() == 1 and step != good_step:
+                counterparts.withdraw()
+            run(step)
+            update(model, optimizer, folder, step, reader)
+    return step
+
+
 class Cursor:
     position = 0
 

@@ -14,9 +14,11 @@ from papilio._backend.group import bans
 from papilio._backend.group.group import Group
 from papilio._backend.group.table import Table
 from papilio._backend.group.view import View
+from papilio._errors import Diverged
 from papilio._membership.membership import Membership
 
 _IDLE, _UNIFORM, _MIXED, _EVICTED = range(4)  # a rank's all-reduces since the previous update
+_MOST_DISCARDED = 20  # steps in a row; one fault costs one or two
 
 
 class Contributors(NamedTuple):
@@ -96,6 +98,7 @@ class Averages:
         self._busy_limit = busy_limit
         self._members = list(membership.members)
         self._owned: list[_ReplicateGroup] = []
+        self._discarded = 0  # steps in a row, within this view
 
     def add(self, process_group: Any) -> None:
         self._owned.append(_ReplicateGroup(process_group, self._members, self._busy_limit))
@@ -126,6 +129,16 @@ class Averages:
             and active[0].state == _UNIFORM
             and bans.from_words([active[0].ranks]) <= allowed
         )
+        self._discarded = 0 if valid else self._discarded + 1
+        if self._discarded >= _MOST_DISCARDED:
+            error = Diverged(
+                f"papilio: rank {membership.rank} stops at step {step}, because the last "
+                f"{_MOST_DISCARDED} steps were discarded: their averages did not all have the same "
+                "replicas. Look in the logs for a rank that is evicted again and again, and test "
+                "its host and network, or raise `patience`"
+            )
+            error.ranks = (membership.rank,)
+            raise error
         if not valid:
             membership.say(f"step {step} is discarded, because the replicas changed during it")
         # A group may have lost a rank that does not know of it, so any discarded step rebuilds.
@@ -139,6 +152,8 @@ class Averages:
         for owned in self._open():
             owned.install(view, members, new_view)
         self._members = members
+        if new_view:  # newcomers have not counted
+            self._discarded = 0
 
     def exclude(self, ranks: set[int]) -> None:
         """Leaves the replicas of exactly these ranks out of the following averages."""

@@ -312,7 +312,7 @@ def test_receipts_show_what_a_ledger_lacks(run, tmp_path):
         status, err = check(lines, text, encoding)
         assert status == 0 and "covers its 5 receipts for 1200 samples" in err
     status, err = check(lines[:8], receipts + receipts[:40])
-    assert status == 0 and "3 more receipts are newer than the ledger" in err
+    assert status == 2 and "3 more receipts are newer than the ledger" in err
     for text, words in [
         ("", "has no receipt"),
         ("[1]\n", "line 1: it is not a receipt"),

@@ -171,6 +171,30 @@ def test_a_failed_write_is_made_up_for_after_the_next_step(layout, fault, tmp_pa
     assert not list(tmp_path.glob(".*"))
 
 
+def train_on_a_disk_that_fills(folder, layout):
+    """The disk is full at two saves, has room for one, and then stays full."""
+    write_part = Draft._write_part
+
+    def write(*arguments):
+        return write_part(*arguments) if training.position.step == 12 else fill_the_disk()
+
+    Draft._write_part = write
+    options = {"every": 1, "overlap": False} if layout == "diloco" else {}
+    training = Training(folder, layout, **options)
+    memory.unused = lambda *_: 0  # so that every save blocks
+    with pytest.raises(papilio.CheckpointError) as caught:
+        list(training.steps(100))
+    return training.position.step, str(caught.value)
+
+
+@pytest.mark.parametrize("layout", tiers.cases(["ddp", "diloco", "hsdp"], ci=["ddp", "diloco"]))
+def test_the_third_failed_save_in_a_row_ends_the_job(layout, tmp_path):
+    with cluster(2) as ranks:
+        for step, message in ranks.apply(train_on_a_disk_that_fills, str(tmp_path), layout):
+            assert step == 24 and "No space left" in message and "3 saves in a row" in message
+    assert [path.name.partition("-")[2] for path in tmp_path.iterdir()] == ["step-12"]
+
+
 def leave_during_a_write(folder, layout, how):
     disk = Disk()
     training = Training(folder, layout, busy_timeout=2 if how == "hang" else 600)

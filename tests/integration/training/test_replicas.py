@@ -56,6 +56,13 @@ def test_a_loss_in_a_replicate_group_costs_one_step(how, tmp_path):
             torch.testing.assert_close(torch.tensor(weight, dtype=torch.float64), expected[name])
 
 
+def test_twenty_discarded_steps_in_a_row_end_the_job(tmp_path):
+    with cluster(4) as ranks:
+        steps = ranks.apply(replica_program.lose_counterpart_at_every_step, str(tmp_path), 19)
+    assert steps == [39] * 4
+    assert replica_program.replay("tensor", tmp_path)[1] == [2]
+
+
 @pytest.mark.parametrize(
     ("api", "written", "restored"),
     [
