@@ -40,6 +40,7 @@ from papilio._backend.runtime import (
     _launched,
     _nccl_groups,
     _notes,
+    _same_model,
 )
 from papilio._backend.runtime._notes import Note as _Note
 from papilio._diloco.model.host_mesh import host_mesh
@@ -177,6 +178,7 @@ def _create(dist_options, pg_options):
     recorder = _record.recorder(dist_options.group_rank)
     native = _native.load()
     _gpus.install()
+    _same_model.install()
     _backend_names.install_if_needed()
     settings = _settings_of(pg_options, native)
     name = dist_options.group_id or "world"

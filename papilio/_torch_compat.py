@@ -262,6 +262,19 @@ def postpone_nccl_groups(wanted: Callable[[str, str], bool]) -> None:
     DistributedDataParallel.__init__ = constructor
 
 
+def before_ddp_verifies(check: Callable[[Any, list], None]) -> None:
+    """``check(group, parameters)`` precedes the first collective of DDP's constructor."""
+    names = vars(sys.modules[DistributedDataParallel.__module__])
+    verify = names["_verify_param_shape_across_processes"]
+
+    @functools.wraps(verify)
+    def checked(group: Any, parameters: list, *more: Any, **named: Any) -> Any:
+        check(group, parameters)
+        return verify(group, parameters, *more, **named)
+
+    names["_verify_param_shape_across_processes"] = checked
+
+
 def receive_own_objects(wanted: Callable[[Any, int], bool]) -> None:
     """Makes the source of ``broadcast_object_list()`` a receiver if ``wanted(group, objects)``.
 

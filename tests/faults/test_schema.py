@@ -1,8 +1,14 @@
 """The wrong model: another numel, dtype or fingerprint is found before one byte of it counts."""
 
+import itertools
+
 import pytest
+import torch
+import torch.distributed as dist
 from cluster import Cluster
 from tiers import cases
+
+import papilio
 
 pytestmark = pytest.mark.usefixtures("transport")
 
@@ -73,3 +79,31 @@ def test_the_error_names_the_usual_cause(call, advice):
         wrong, *others = ranks.all("collective", source=source)
     assert wrong["error"] == "SchemaMismatch" and advice in wrong["text"]
     assert all(answer["ok"] for answer in others)
+
+
+def train_under_ddp(kinds):
+    """All models have 256 elements, so their buckets look alike. Returns a gradient or an error."""
+    rank = dist.get_rank()
+    widths = {"right": [8, 32], "transposed": [32, 8], "split": [8, 16, 8]}[kinds[rank]]
+    layers = [torch.nn.Linear(*pair, bias=False) for pair in itertools.pairwise(widths)]
+    try:
+        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(*layers))
+    except papilio.SchemaMismatch as error:
+        return f"{error.ranks} {error}"
+    model(torch.full((widths[0],), rank + 1.0)).sum().backward()
+    return layers[0].weight.grad.unique().item()
+
+
+@pytest.mark.parametrize(("wrong", "kind"), [(0, "transposed"), (2, "transposed"), (1, "split")])
+def test_ddp_loses_only_the_rank_with_the_wrong_model(wrong, kind):
+    others = tuple(rank for rank in range(3) if rank != wrong)
+    with Cluster(3) as ranks:
+        results = ranks.apply(train_under_ddp, [kind if r == wrong else "right" for r in range(3)])
+    assert results.pop(wrong).startswith(f"{others} papilio: rank {wrong} has another model")
+    assert results == [pytest.approx(sum(others) / 2 + 1)] * 2
+
+
+def test_ddp_trains_neither_of_two_models_in_a_tie():
+    with Cluster(2) as ranks:
+        results = ranks.apply(train_under_ddp, ["right", "transposed"])
+    assert [result[:4] for result in results] == ["(1,)", "(0,)"]
