@@ -127,8 +127,8 @@ class Check:
     def row(self, norm: float | torch.Tensor, scaler: Any) -> Row:
         """This is the step's only wait for the GPU."""
         scale = (scaler.get_scale() if scaler._scale is None else scaler._scale) if scaler else 0.0
-        norm, scale, weights = read([norm, scale, pending_checksum(self._window())])
         settings = repr(sorted(self._replica.hyperparameters().items())).encode()
+        norm, scale, weights = read([norm, scale, pending_checksum(self._window())])
         return Row(norm / (scale or 1), scale, int(weights), zlib.crc32(settings))
 
     def decide(self, table: Table[Row], scaler: Any) -> bool:
