@@ -6,6 +6,10 @@
 
 namespace papilio::fault::protocol {
 
+namespace {
+constexpr Duration kLongestOutage = 15s;  // after which a peer counts as disconnected
+}  // namespace
+
 Status Machine::status(Time now, Seq about) const {
   Status out;
   out.in = members_.in();
@@ -169,6 +173,7 @@ Poll Machine::pollAt(Time now, const ContributorSet& of) const {
   members_.in().forEach([&](Rank rank) {
     const ContributorSet& unknown = peers_[rank.value].unknown;
     if (!unknown.empty()) out.unknown_to.emplace(rank, unknown);
+    if (now < peers_[rank.value].recovers_until) out.recovering.insert(rank);
   });
   return out;
 }
@@ -224,7 +229,11 @@ void Machine::on(Time now, Rank from, const Status& status) {
   if (ask_at_ == kNever) return;
   const ContributorSet unknown = status.in - members_.in();
   unknown.forEach([&](Rank rank) { tellOut(from, rank); });
-  answered_[from.value] = now;
+  // TCP doubles its pauses, so data may resume after as long again as the outage has lasted.
+  const Duration outage = now - std::exchange(answered_[from.value], now);
+  if (outage >= silence() && !PAPILIO_MUTANT(data_may_lag_after_an_outage)) {
+    peers_[from.value].recovers_until = now + std::min(outage, kLongestOutage) + settings_.patience;
+  }
   if (!status.declines) {
     statuses_[from] = status;
     fresh_.insert(from);

@@ -101,6 +101,7 @@ ContributorSet atBadLinks(const Poll& poll, Seq seq) {
       pairs.emplace(std::minmax(a, b));
       if (!PAPILIO_MUTANT(of_two_ends_the_reducer_stays))
         reducers.insert(lacks.contributions.contains(b) ? a : b);
+      if (poll.recovering.contains(a) || poll.recovering.contains(b)) return;
       sure = sure || (lacks.waited >= kLinkPatience * poll.patience && lacks.quiet.contains(b));
     });
   }
@@ -295,6 +296,7 @@ Out judge(const Poll& poll) {
   Poll validators{members, poll.of, {}, {}, poll.patience, poll.returns, poll.hosts};
   validators.returned = poll.returned;
   validators.lasting_losses = poll.lasting_losses;
+  validators.recovering = poll.recovering;
   std::erase_if(validators.of, [&](const auto& one) { return miners.contains(one.first); });
   for (auto& [rank, status] : validators.of) {
     if (status.in != poll.members.in()) return {};

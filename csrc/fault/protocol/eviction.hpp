@@ -29,6 +29,8 @@ struct Poll {
   ContributorSet returned{};  // see outvoted()
   // These have reported the same lost peers for so long that a peer which still replies is alive.
   ContributorSet lasting_losses{};
+  // These reply again after an outage, and TCP may not have retransmitted their data yet.
+  ContributorSet recovering{};
 };
 
 // The oldest round that somebody waits in; 0: nobody waits. Miners count only if no validator

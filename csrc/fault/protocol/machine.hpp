@@ -136,6 +136,7 @@ class Machine {
     ContributorSet unknown{};  // evicted ranks that may live, until it confirms their eviction
     ContributorSet reported_lost{};  // in its replies to this coordinator
     Time reported_since{};
+    Time recovers_until{};  // see Poll::recovering
     bool lost() const { return reach >= Reach::lost; }
   };
   using Key = std::pair<Seq, SchemaHash>;

@@ -96,6 +96,45 @@ TEST(Scenario, ALinkThatOneEndHasLostCostsOneOfItsEnds) {
   }
 }
 
+// TCP backs off during an outage, so data may resume as much later again as the polls' replies.
+TEST(Scenario, APartitionThatHealsCostsNoRank) {
+  for (std::uint64_t seed = 0; seed < 60; ++seed) {
+    Job job = four();
+    job.patience = 250ms;
+    const Duration outage = 500ms + 50ms * (seed % 20);
+    const Rank border{static_cast<std::uint32_t>(1 + seed / 20)};
+    World world(job, seed);
+    world.after(20ms, [&] {
+      for (const Rank one : ContributorSet::firstN(border.value).ranks()) {
+        for (const Rank other :
+             (ContributorSet::firstN(4) - ContributorSet::firstN(border.value)).ranks()) {
+          for (const auto& [from, to] : {std::pair{one, other}, std::pair{other, one}}) {
+            world.block(from, to, outage);
+            world.block(from, to, 2 * outage, true);
+          }
+        }
+      }
+    });
+    world.run();
+    SCOPED_TRACE("seed " + std::to_string(seed));
+    expectGood(world);
+    for (std::uint32_t r = 0; r < 4; ++r) EXPECT_TRUE(world.succeeded(Rank{r}));
+    EXPECT_GT(world.longest(Rank{0}), 3 * outage / 2);
+  }
+}
+
+TEST(Scenario, ALinkThatStaysSilentAfterAnOutageStillCostsOneOfItsEnds) {
+  World world(four(), 1);
+  world.after(20ms, [&] {
+    for (const Rank other : {Rank{0}, Rank{1}, Rank{2}}) world.block(Rank{3}, other, 1s);
+    world.withhold(Rank{3}, Rank{1});
+  });
+  world.run();
+  expectGood(world);
+  EXPECT_NE(world.in(Rank{1}), world.in(Rank{3}));
+  EXPECT_LT(world.longest(Rank{0}), 2s + 2 * four().patience);
+}
+
 TEST(Scenario, WhoAnswersIsWaitedFor) {
   World world(four(), 5);
   world.after(20ms, [&] { world.away(Rank{2}, 30s); });
