@@ -137,10 +137,12 @@ class Check:
         rows = {r: _row_of_replica(one) for r, one in layout.by_replica(table.everyone).items()}
         evidence = {}
         if self.judge.needs_evidence(rows):
-            spoiled = norm_of_gradients(self._replica.parameters()) > _SPOILED_NORM
-            # A NaN that the reducers have dropped calls for a repair all the same.
+            norm = norm_of_gradients(self._replica.parameters())
+            # A NaN that the reducers have dropped calls for a repair all the same. And
+            # clip_grad_norm_() turns a gradient whose norm overflows into zeros.
             has_overflow = any(row.norm == math.inf for row in rows.values())
-            spoiled |= self.clipped and has_overflow and not scaler
+            is_hidden = has_overflow and not scaler and (self.clipped or norm == 0)
+            spoiled = norm > _SPOILED_NORM or is_hidden
             more = membership.group.gather(Evidence(spoiled, *_sketch(self._window()))).everyone
             evidence = {r: _evidence_of_replica(one) for r, one in layout.by_replica(more).items()}
         if not membership.joined:

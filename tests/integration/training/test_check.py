@@ -45,6 +45,24 @@ def test_a_faulty_rank_is_named_and_repaired(fault, excluded, line):
         await_line(ranks[1], f"rank 0 has {line}")
 
 
+CLIPPED = """
+job = papilio.attach(model, optimizer)
+for step in range(14):
+    optimizer.zero_grad()
+    (loss_at(model, step) * (1e30 if (rank, step) == (0, 12) else 1)).backward()
+    norm = torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+    assert norm.isinf() == (step == 12)
+    optimizer.step()
+result = updates(optimizer)
+"""
+
+
+def test_clipping_does_not_hide_a_gradient_whose_norm_overflows():
+    with Cluster(3) as ranks:
+        assert ranks.run(PREAMBLE + CLIPPED) == [13] * 3
+        await_line(ranks[1], "rank 0 has NaN or Inf")
+
+
 SCALED = """
 job = papilio.attach(model, optimizer)
 scaler = torch.amp.GradScaler("cpu")
