@@ -4,6 +4,7 @@ import argparse
 import dataclasses
 import json
 import os
+import signal
 import sys
 import tempfile
 import textwrap
@@ -121,10 +122,12 @@ def _examine_gpus(options: argparse.Namespace, lines: list, began: float) -> int
     show = (lambda *_: None) if options.json else _print
     show(lines)
     status = 0
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # ends the ranks, as Ctrl-C does
     with tempfile.TemporaryFile("a+b", buffering=0) as log:
         examination = gpus.Examination(options, began, log)
+        checks = examination.lines()
         try:
-            for line in [] if lines[0].problem else examination.lines():
+            for line in [] if lines[0].problem else checks:
                 show([line], lines[-1].topic)
                 sys.stdout.flush()
                 lines.append(line)
@@ -134,8 +137,11 @@ def _examine_gpus(options: argparse.Namespace, lines: list, began: float) -> int
             show(lines[-1:])
             status = _NO_GPU
         except KeyboardInterrupt:
-            lines.append(facts.Line("GPUs", "the checks were interrupted", True))
+            lines.append(
+                facts.Line("GPUs", "interrupted, so the remaining checks did not run", True)
+            )
             show(lines[-1:])
+        checks.close()
         log.seek(max(0, log.seek(0, os.SEEK_END) - _LONGEST_LOG))
         logged = log.read().decode(errors="replace").splitlines()
     findings = [dataclasses.asdict(line) for line in lines]
@@ -146,9 +152,8 @@ def _examine_gpus(options: argparse.Namespace, lines: list, began: float) -> int
     if options.json:
         print(json.dumps(findings, indent=1))
     else:
-        unchecked = sum(line.topic == gpus.NOT_CHECKED for line in lines)
-        ending = f"{_verdict(lines)}, {unchecked} not checked; the report is {options.output}"
-        print("", *filter(None, [examination.tables(), ending]), sep="\n\n")
+        ending = f"{_verdict(lines)} in what was checked; the report is {options.output}"
+        print("\n" + "\n\n".join(filter(None, [examination.tables(), ending])))
     return status or int(any(line.problem for line in lines))
 
 

@@ -1,6 +1,7 @@
 """The flags of ``papilio doctor --gpus``."""
 
 import argparse
+import os
 import shlex
 
 from papilio._backend.runtime._job_size import MAX_RANKS
@@ -53,6 +54,8 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def check(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
     """Fills in the defaults, or exits."""
+    if options.gpus and not options.hosts and (options.launcher or options.master_addr):
+        parser.error("--launcher and --master-addr need --hosts")
     for name, default in _DEFAULTS.items():
         if getattr(options, name) is None:
             setattr(options, name, default)
@@ -75,6 +78,7 @@ def check(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
         shlex.split(options.launcher)[0]
     except (ValueError, IndexError):
         parser.error("--launcher is no command; write it as you would in a shell")
+    options.output = os.path.expanduser(options.output)
     try:
         output.prepare(options.output)
     except OSError as error:

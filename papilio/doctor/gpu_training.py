@@ -4,6 +4,7 @@ In every step, each rank also computes all ranks' gradients by itself, without a
 averaged gradient must equal their mean, or the survivors' mean while the last rank is absent.
 """
 
+import collections
 import contextlib
 import itertools
 import json
@@ -14,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterable
 from typing import IO, NamedTuple
 
 import torch
@@ -51,27 +53,27 @@ class Step(NamedTuple):
         return self.error_of_survivors < min(self.error_of_all, _TOLERANCE)
 
 
-class _Oracle:
-    def __init__(self, scale: gpt.Scale, text: gpt.Text) -> None:
-        self._copy = gpt.on_gpu(scale)
-        self._text = text
+def _errors_of(model: torch.nn.Module, text: gpt.Text, step: int) -> tuple[float, float, float]:
+    """The distances of the averaged gradient from the means that this rank computes by itself."""
+    ranks = dist.get_world_size()
+    weights = {name: one.detach().requires_grad_() for name, one in model.named_parameters()}
+    averaged = _gradient_of(model.parameters())
 
-    def errors(self, model: torch.nn.Module, step: int) -> list[float]:
-        self._copy.load_state_dict(model.state_dict())
-        self._copy.zero_grad()
-        ranks = dist.get_world_size()
-        averaged = _gradient_of(model)
-        distances: list[torch.Tensor] = []
-        for source in range(ranks):
-            self._copy(self._text.batch(step, source)).backward()
-            if source >= ranks - 2:
-                distances.insert(0, (_gradient_of(self._copy) / (source + 1) - averaged).abs())
-        distances.append(torch.minimum(*distances))
-        return [(distance.norm() / averaged.norm()).item() for distance in distances]
+    def distance_with(source: int) -> torch.Tensor:
+        """Adds that rank's gradient to those of the lower ranks."""
+        torch.func.functional_call(model, weights, text.batch(step, source)).backward()
+        return (_gradient_of(weights.values()) / (source + 1) - averaged).abs()
+
+    of_survivors, of_all = collections.deque(map(distance_with, range(ranks)), maxlen=2)
+    first, second, third = (
+        (distance.norm() / averaged.norm()).item()
+        for distance in (of_all, of_survivors, torch.minimum(of_all, of_survivors))
+    )
+    return first, second, third
 
 
-def _gradient_of(model: torch.nn.Module) -> torch.Tensor:
-    return torch.cat([parameter.grad.flatten() for parameter in model.parameters()])
+def _gradient_of(parameters: Iterable[torch.Tensor]) -> torch.Tensor:
+    return torch.cat([parameter.grad.flatten() for parameter in parameters])
 
 
 def _train(folder: str, scale_name: str, route: str) -> None:
@@ -83,7 +85,6 @@ def _train(folder: str, scale_name: str, route: str) -> None:
     dist.init_process_group("papilio")
     scale = gpt.SCALES[scale_name]
     text = gpt.Text(scale.length, max(2, scale.batch // 4), ranks)
-    oracle = _Oracle(scale, text)
     model = DistributedDataParallel(gpt.on_gpu(scale))
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-4)
     job = papilio.attach(model, optimizer)
@@ -104,13 +105,13 @@ def _train(folder: str, scale_name: str, route: str) -> None:
             calls = rank.gpu_calls()[route]
             loss = model(text.batch(number, own))
             loss.backward()
-            errors = oracle.errors(model.module, number)
+            errors = _errors_of(model.module, text, number)
             optimizer.step()
             optimizer.zero_grad()
             if not job.joined:
                 continue
             is_on_route = rank.gpu_calls()[route] > calls
-            step = Step(number, loss.item(), *errors, is_on_route, checksum(model.parameters()))  # type: ignore[call-arg, arg-type]
+            step = Step(number, loss.item(), *errors, is_on_route, checksum(model.parameters()))
             print(json.dumps(step), file=file)
             steps_on_route += is_on_route
             if not (is_on_route and step.has_all):
@@ -174,6 +175,7 @@ def run(
             + ["--restarts=1", "-m", __name__, folder, scale.name, route],
             # A busy machine must not make a rank late.
             env={"PAPILIO_PATIENCE": "30"} | os.environ | variables,
+            cwd=folder,  # Python would import modules from the user's folder
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,

@@ -3,12 +3,14 @@
 import argparse
 import contextlib
 import functools
+import math
+import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from typing import IO
 
 from papilio.bench.gpus import gpt, times
-from papilio.bench.gpus.agents import HostError
+from papilio.bench.gpus.agents import HostError, NoAgent
 from papilio.bench.gpus.machines import Machines
 from papilio.doctor import gpu_training
 from papilio.doctor.facts import Line
@@ -18,12 +20,29 @@ _SHARE_OF_A_CHECK = 1 / 3  # of the time limit; a check that takes longer has hu
 _CLEAN_UP = 15.0  # seconds
 _TRAINERS = 3  # on one GPU, so that two survive and restart their route
 _TAKE_TURNS = (
-    "* The ranks take turns on a GPU, and NCCL uses TCP between them. These figures do not show "
+    "* The ranks take turns on a GPU, and NCCL uses TCP between them. These figures do not show\n"
     "the speed of ranks with a GPU each."
+)
+_LEGEND = (
+    "Backends: plain NCCL; Papilio with its defaults; and Papilio with its kernels, its staging\n"
+    "or a route forced. The route is what the calls have used: staged calls go through the CPU."
+)
+# These would change the expected results, or the paths that are checked.
+_IGNORED_OPTIONS = (
+    "codec",
+    "weight",
+    "mode",
+    "min_peers",
+    "host_backend",
+    "encryption",
+    "hierarchy",
+)
+_REACH_THE_HOST = (
+    "each host must be reachable without a password, and have this Python and Papilio at this path"
 )
 _ADVICE = {
     "kernels": "Papilio will average between hosts on the CPU; check the driver and the GPU",
-    "NCCL": "run again with NCCL_DEBUG=WARN, and read the log in the report",
+    "NCCL": "with NCCL_DEBUG=WARN, the log in the report has NCCL's own messages",
 }
 _READ_THE_LOG = "the log in the report says more, and PAPILIO_LOG=info adds to it"
 
@@ -42,13 +61,17 @@ class Examination:
         self._options = options
         self._deadline = began + options.timeout - min(_CLEAN_UP, options.timeout / 10)
         self._log = log
+        variables = (f"PAPILIO_{name.upper()}" for name in _IGNORED_OPTIONS)
+        self._ignored = [name for name in variables if os.environ.pop(name, None)]
         self._machines = Machines(options.hosts, options.launcher, options.master_addr, log)
         self._working: set[str] = set()  # the topics whose check has passed
         self._scale = gpt.largest_scale(0, 0)
 
-    def lines(self) -> Iterator[Line]:
+    def lines(self) -> Generator[Line, None, None]:
         """Runs the checks. Raises NoGpu."""
         with contextlib.closing(self._machines):
+            if self._ignored:
+                yield Line("settings", f"the checks ignore {', '.join(self._ignored)}")
             yield self._check("GPUs", "the start", (), self._describe)
             if "GPUs" in self._working:
                 yield from self._check_everything()
@@ -67,8 +90,8 @@ class Examination:
         variants, obstacles = times.plan(facts)
         for variant in variants:
             measure = functools.partial(self._time, variant)
-            yield self._check("times", variant.name, variant.needs, measure)
-        yield self._check("times", "one rank", ("NCCL",), self._time_one_rank)
+            yield self._check("times", f"the backend `{variant.name}`", variant.needs, measure)
+        yield self._check("times", "the steps of one rank", ("NCCL",), self._time_one_rank)
         for text in obstacles + self._beyond_reach():
             yield Line(NOT_CHECKED, text)
 
@@ -77,18 +100,23 @@ class Examination:
     ) -> Line:
         """``check`` gets its time limit, and returns what it has found or raises."""
         if missing := [need for need in needs if need not in self._working]:
-            return Line(NOT_CHECKED, f"{name}, which needs working {missing[0]}")
-        limit = min(self._deadline - time.monotonic(), _SHARE_OF_A_CHECK * self._options.timeout)
+            return Line(NOT_CHECKED, f"{name}, because the check of {missing[0]} has not passed")
+        end = min(self._deadline, time.monotonic() + _SHARE_OF_A_CHECK * self._options.timeout)
         self._log.write(f"--- {topic}: {name}\n".encode())
         try:
-            if limit <= 0:
+            if (limit := math.ceil(end - time.monotonic())) <= 0:
                 raise _Failed
-            found = check(round(limit, 1))
+            found = check(limit)
         except (HostError, _Failed) as error:
-            if time.monotonic() < self._deadline - 0.1:
-                return Line(topic, f"{name}: {error}", True, _ADVICE.get(topic, _READ_THE_LOG))
-            is_problem = topic != "times"  # such a run must not pass for a check of the GPUs
-            return Line(NOT_CHECKED, f"{name}: the time was up", is_problem, "raise --timeout")
+            if time.monotonic() >= self._deadline:
+                is_problem = topic != "times"  # such a run must not pass for a check of the GPUs
+                return Line(NOT_CHECKED, f"{name}: the time was up", is_problem, "raise --timeout")
+            advice = _ADVICE.get(topic, _READ_THE_LOG)
+            if time.monotonic() >= end:
+                advice = "on a slow machine, raise --timeout; otherwise, read the log in the report"
+            elif isinstance(error, NoAgent):
+                advice = _REACH_THE_HOST if self._options.hosts else _READ_THE_LOG
+            return Line(topic, f"{name}: {error}", True, advice)
         self._working.add(topic)
         return found if isinstance(found, Line) else Line(topic, found)
 
@@ -101,10 +129,8 @@ class Examination:
                 raise NoGpu(f"torch can use no GPU on {host}")
             ranks = facts["ranks"] if self._options.hosts else self._trainers(facts)
             memories.append(facts["free_bytes"] / -(-max(ranks, facts["ranks"]) // len(gpus)))
-            texts.append(
-                f"{host}: {facts['ranks']} rank(s) on {len(gpus)} x {gpus[0]}, "
-                f"CUDA {facts['cuda']}, NCCL {facts['nccl']}"
-            )
+            versions = f"CUDA {facts['cuda']}, NCCL {facts['nccl']}"
+            texts.append(f"{host}: {len(gpus)} x {gpus[0]}, {versions}")
         speed = min(facts["operations_per_second"] for facts in machines.facts.values())
         scale = self._scale = gpt.largest_scale(min(memories), speed)
         self.report |= {
@@ -113,8 +139,9 @@ class Examination:
             "ranks_take_turns": any(map(machines.shares_gpus, machines.names)),
         }
         return (
-            f"{'; '.join(texts)}; the GPT has {scale.name} parameters, and its timed steps have "
-            f"{scale.batch} x {scale.length} tokens per rank"
+            f"{'; '.join(texts)}. The GPT has {scale.name} parameters, and is timed on "
+            f"{sum(facts['ranks'] for facts in machines.facts.values())} ranks with "
+            f"{scale.batch} x {scale.length} tokens each"
         )
 
     def _trainers(self, facts: dict) -> int:
@@ -133,16 +160,16 @@ class Examination:
                     raise _Failed(f"GPU {index} of {host}: {gpu['error']}")
         rates = [rate for gpus in found.values() for gpu in gpus for rate in gpu["rates"]]
 
-        def span(kernel: str, memory: str) -> str:
+        def slowest(kernel: str, memory: str) -> float:
             chosen = (r for r in rates if r["memory"] == memory and r["kernel"].startswith(kernel))
-            figures = sorted(rate["bytes_per_second"] / 1e9 for rate in chosen)
-            return " to ".join(dict.fromkeys(f"{one:.0f}" for one in (figures[0], figures[-1])))
+            return min(rate["bytes_per_second"] for rate in chosen) / 1e9
 
-        return (
-            "each GPU computes the same bits as the CPU; in GB/s, averages move "
-            f"{span('average', 'device')} in GPU memory (a copy: {span('copy', 'device')}), and "
-            f"{span('average', 'pinned')} from pinned memory (a copy: {span('copy', 'pinned')})"
+        speeds = (
+            f"{slowest('average', memory):.1f} GB/s from {name} memory, where a copy has "
+            f"{slowest('copy', memory):.1f}"
+            for memory, name in (("device", "GPU"), ("pinned", "pinned"))
         )
+        return f"the same bits as on the CPU. The slowest average has {', and '.join(speeds)}"
 
     def _train(self, need: str, route: str, limit: float) -> str:
         (facts,) = self._machines.facts.values()
@@ -188,7 +215,7 @@ class Examination:
         for variant in (times.NCCL, times.Variant("papilio", {})):
             found = self._measure(variant, max(end - time.monotonic(), 0), alone=True)
         plain, attached = (found[name]["milliseconds"] for name in (times.GPT_STEP, times.ATTACHED))
-        return f"one rank: attach() adds {attached / plain - 1:.1%} to a step of {plain:.1f} ms"
+        return f"one rank: a step of the GPT takes {plain:.1f} ms, and {attached:.1f} with attach()"
 
     def _beyond_reach(self) -> list[str]:
         texts = ["the network, RDMA and GPU-direct, which need --hosts"]
@@ -203,7 +230,7 @@ class Examination:
         texts = []
         if self.report["times"]:
             texts.append(_aligned(times.table(self.report["times"], mark)))
-            texts += [_TAKE_TURNS] if mark else []
+            texts += [_LEGEND, _TAKE_TURNS] if mark else [_LEGEND]
         if self.report["times_of_one_rank"]:
             lines = times.table(self.report["times_of_one_rank"])
             lines[0][0] = "one rank, alone on its GPU"

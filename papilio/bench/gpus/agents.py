@@ -32,6 +32,10 @@ class HostError(Exception):
     """The message names the host and the cause."""
 
 
+class NoAgent(HostError):
+    """The host's agent has not started, or has ended."""
+
+
 def launch_command(launcher: str, host: str, command: Sequence[str]) -> list[str]:
     """The host replaces ``{host}`` in the launcher, or else follows it."""
     words = shlex.split(launcher if "{host}" in launcher else launcher + " {host}")
@@ -92,10 +96,7 @@ class Agents:
             launcher = self._launchers[host]
             with contextlib.suppress(subprocess.TimeoutExpired):
                 launcher.wait(_GRACE)
-            raise HostError(
-                f"{host}: the launcher ended with status {launcher.returncode}. The host must be "
-                "reachable without a password, and have this Python and Papilio at the same path"
-            )
+            raise NoAgent(f"{host}: the launcher ended with status {launcher.returncode}")
         *lines, self._unread[host] = (self._unread[host] + data).split(b"\n")
         for line in lines:
             if reply := line.decode(errors="replace").partition(_REPLY)[2]:

@@ -1,6 +1,7 @@
-"""The agent of one host: ``python -m papilio.bench.gpus.host [loopback|public]``.
+"""The agent of one host, which machines.py starts.
 
-The agent of the first host gets an argument, and listens there for the store.
+The agent of the first host gets the argument "loopback" or "public", and listens
+there for the store.
 """
 
 import functools
@@ -76,7 +77,3 @@ def main() -> None:
             "measure": functools.partial(rank.measure, listener),
         }
     )
-
-
-if __name__ == "__main__":
-    main()

@@ -9,6 +9,11 @@ from papilio.bench import environment
 from papilio.bench.gpus import agents
 
 THIS_HOST = "this host"
+# It must not import modules from the current folder, as `python -m` would.
+_AGENT = (
+    "import sys; sys.path[:] = filter(None, sys.path); "
+    "from papilio.bench.gpus import host; host.main()"
+)
 
 
 def nccl_variables(host: str, local_rank: int, shares_gpus: bool) -> dict[str, str]:
@@ -29,7 +34,7 @@ class Machines:
         self._port = 0
         # ssh does not pass variables on, and other ranks would not have this host's secret.
         settings = [f"{name}={value}" for name, value in environment.relevant_variables().items()]
-        agent = ["env", *settings, sys.executable, "-m", "papilio.bench.gpus.host"]
+        agent = ["env", *settings, sys.executable, "-c", _AGENT]
         if hosts:
             self._variables = {"MASTER_ADDR": master or hosts[0].rpartition("@")[2]}
             self._commands = {

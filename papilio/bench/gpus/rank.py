@@ -17,9 +17,9 @@ import papilio
 from papilio.bench.gpus import gpt
 
 SMALL_BATCH = "DDP step, small batch"
-COMPUTE = "large batch, no all-reduces"
+COMPUTE = "DDP step, large batch, no_sync()"
 OVERLAPPED = "DDP step, large batch"
-FULL = "small batch, nearly full GPU"
+FULL = "DDP step, small batch, full GPU"
 GPT_STEP = "GPT step"
 ATTACHED = "GPT step with attach()"
 

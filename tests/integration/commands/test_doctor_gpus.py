@@ -4,6 +4,8 @@ import contextlib
 import itertools
 import json
 import os
+import pathlib
+import re
 import subprocess
 import sys
 import tempfile
@@ -11,19 +13,20 @@ import time
 
 import pytest
 import tiers
-from cluster import STAND_IN
+from cluster import STAND_IN, wait_until
 from gpu_ranks import emulated, if_emulated
 
 from papilio.doctor import __main__ as doctor
 from papilio.doctor import gpu_flags, gpus
 
 pytestmark = pytest.mark.timeout(900)
+COMMAND = [pathlib.Path(sys.executable).with_name("papilio"), "doctor", "--gpus", "--timeout=900"]
 ON_STAND_IN = {"LD_PRELOAD": STAND_IN, "CUDA_VISIBLE_DEVICES": "0", "PAPILIO_PATIENCE": "30"}
 
 
 def examine(folder, *flags, **variables):
     done = subprocess.run(
-        [sys.executable, "-m", "papilio", "doctor", "--gpus", "--timeout=900", *flags],
+        [*COMMAND, *flags],
         cwd=folder,
         env=os.environ | ON_STAND_IN | variables,
         stdout=subprocess.PIPE,
@@ -44,7 +47,10 @@ def problems(report):
 @pytest.mark.parametrize("count", tiers.cases([1, 4], ci=[1]))
 def test_healthy_gpus_pass(tmp_path, count):
     devices = ",".join(map(str, range(count)))
-    done, report = examine(tmp_path, CUDA_VISIBLE_DEVICES=devices, PAPILIO_SECRET="c0ffee" * 11)
+    (tmp_path / "statistics.py").write_text("raise SystemExit('the user has this module')")
+    settings = {"PAPILIO_SECRET": "c0ffee" * 11, "PAPILIO_CODEC": "int8"}
+    done, report = examine(tmp_path, CUDA_VISIBLE_DEVICES=devices, **settings)
+    assert "the checks ignore PAPILIO_CODEC" in texts(report, "settings")
     assert done.returncode == 0 and "c0ffee" not in json.dumps(report), report["log"]
     assert [len(gpu["rates"]) for gpu in report["kernels"]["this host"]] == [18] * count
     assert sum("killed by SIGKILL" in line for line in report["log"]) == 2
@@ -88,8 +94,29 @@ def test_the_other_checks_run_after_a_failure(tmp_path, fault):
     topic, _, left_out = FAULTS[fault]
     done, report = examine(tmp_path, STAND_IN_WRONG=fault)
     assert done.returncode == 1 and problems(report) == [topic]
-    assert f"{left_out}, which needs working {topic}" in texts(report, "not checked")
+    assert f"{left_out}, because the check of {topic} has not passed" in texts(
+        report, "not checked"
+    )
     assert len(texts(report, "training")) == 1
+
+
+@pytest.mark.nightly
+def test_sigterm_ends_the_ranks_and_leaves_a_report(tmp_path):
+    scratch = tmp_path / "scratch"
+    scratch.mkdir()
+    environment = os.environ | ON_STAND_IN | {"TMPDIR": str(scratch)}
+    with subprocess.Popen(
+        COMMAND, cwd=tmp_path, env=environment, stdout=subprocess.PIPE
+    ) as running:
+        wait_until(lambda: list(scratch.glob("tmp*/0")), 600, "the training")
+        running.terminate()
+        running.communicate()
+    report = json.loads((tmp_path / "papilio-gpus.json").read_text())
+    assert running.returncode == 1 and "interrupted" in report["findings"][-1]["text"]
+    (line,) = (line for line in report["log"] if "0 = pid" in line)
+    ranks = [pathlib.Path("/proc", pid, "exe") for pid in re.findall(r"pid (\d+)", line)]
+    wait_until(lambda: not any(rank.exists() for rank in ranks), what="the end of the ranks")
+    assert len(ranks) == 3 and not list(scratch.glob("tmp*/0"))
 
 
 def test_without_a_gpu(tmp_path):
@@ -112,6 +139,7 @@ def test_a_run_without_time_does_not_pass(tmp_path):
         ("--gpus --hosts=a,", "two or more different names"),
         ("--gpus --hosts=a,-oProxyCommand", "two or more different names"),
         ("--gpus --hosts=a,b --launcher=", "--launcher is no command"),
+        ("--gpus --launcher=srun", "need --hosts"),
         ("--gpus --ranks=1", "2 to 256 ranks"),
         ("--gpus --megabytes=0", "1 to 4096"),
         ("--gpus --timeout=nan", "--timeout takes"),

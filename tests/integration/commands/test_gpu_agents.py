@@ -93,7 +93,7 @@ def test_the_ranks_end_when_the_caller_is_killed(tmp_path):
 @pytest.mark.parametrize(
     ("launcher", "says"),
     [
-        (["sh", "-c", "exit 255"], "^b: the launcher ended with status 255. The host must be"),
+        (["sh", "-c", "exit 255"], "^b: the launcher ended with status 255$"),
         (["/missing/ssh"], "^b: cannot run /missing/ssh"),
     ],
 )
