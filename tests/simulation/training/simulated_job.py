@@ -288,7 +288,7 @@ class Process(virtual_time.Host):
                 world.counts["shards"] |= bool(replica.position.shards)
                 world.scheduler.block(self._speed * (0.5 + world.random.random()))
                 training._on_backward()
-                training.gradients._norms.append(1.0)
+                training.gradients._norms._on_cpu.append(1.0)
                 # Nothing in the rules can tell what a liar has trained on.
                 optimizer.gradient = list(batch) if job.counts and not self.lies else []
                 if not plan.diloco:
