@@ -14,8 +14,7 @@ ROOT = pathlib.Path(__file__).resolve().parents[1]
 STAND_IN = ROOT / "build/release/tests/stand_in/libcuda.so.1"
 FRAMEWORKS_PYTHON = ROOT / "build/frameworks/bin/python"
 DOCTOR = "doctor: kernels, NCCL, training and times"
-TESTS = ["tests/integration/devices/test_paths.py::test_host_staging"]
-TESTS += ["tests/integration/gpu", "tests/gpu"]
+TESTS = ["tests/integration/devices/test_paths.py::test_host_staging", "tests/integration/gpu"]
 CALLBACKS = "tests/compatibility/frameworks/test_callbacks_on_gpus.py"
 NO_TESTS = 5  # pytest's exit status
 
@@ -34,7 +33,8 @@ def main() -> int:
         if statuses[0] not in (0, 1) or any(flag.startswith("--hosts") for flag in flags):
             return statuses[0]
     environment = os.environ | {"DEVICE_UNDER_TEST": "fake" if options.stand_in else "cuda"}
-    for python, tests in ((sys.executable, TESTS), (FRAMEWORKS_PYTHON, [CALLBACKS])):
+    own = TESTS if options.stand_in else [*TESTS, "tests/gpu"]
+    for python, tests in ((sys.executable, own), (FRAMEWORKS_PYTHON, [CALLBACKS])):
         if not os.path.exists(python):
             print(f"gpu-check: {CALLBACKS} did not run; its folder's environment.sh prepares it")
             continue
