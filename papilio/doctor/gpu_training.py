@@ -4,7 +4,6 @@ In every step, each rank also computes all ranks' gradients by itself, without a
 averaged gradient must equal their mean, or the survivors' mean while the last rank is absent.
 """
 
-import collections
 import contextlib
 import itertools
 import json
@@ -59,17 +58,18 @@ def _errors_of(model: torch.nn.Module, text: gpt.Text, step: int) -> tuple[float
     weights = {name: one.detach().requires_grad_() for name, one in model.named_parameters()}
     averaged = _gradient_of(model.parameters())
 
-    def distance_with(source: int) -> torch.Tensor:
-        """Adds that rank's gradient to those of the lower ranks."""
+    def add_gradient_of(source: int) -> None:
         torch.func.functional_call(model, weights, text.batch(step, source)).backward()
-        return (_gradient_of(weights.values()) / (source + 1) - averaged).abs()
 
-    of_survivors, of_all = collections.deque(map(distance_with, range(ranks)), maxlen=2)
-    first, second, third = (
-        (distance.norm() / averaged.norm()).item()
-        for distance in (of_all, of_survivors, torch.minimum(of_all, of_survivors))
-    )
-    return first, second, third
+    def relative(difference: torch.Tensor) -> float:
+        return (difference.norm() / averaged.norm()).item()
+
+    for survivor in range(ranks - 1):
+        add_gradient_of(survivor)
+    of_survivors = (_gradient_of(weights.values()) / (ranks - 1) - averaged).abs()
+    add_gradient_of(ranks - 1)
+    of_all = (_gradient_of(weights.values()) / ranks - averaged).abs()
+    return relative(of_all), relative(of_survivors), relative(torch.minimum(of_all, of_survivors))
 
 
 def _gradient_of(parameters: Iterable[torch.Tensor]) -> torch.Tensor:
