@@ -8,6 +8,7 @@ with any number of ranks. Without --text, the model learns from Python's built-i
 """
 
 import argparse
+import contextlib
 import os
 import pathlib
 from pydoc_data.topics import topics
@@ -39,11 +40,13 @@ def load_samples(path: pathlib.Path | None) -> tuple[torch.Tensor, torch.Tensor]
 
 @torch.no_grad()
 def evaluate(model: torch.nn.Module, samples: torch.Tensor) -> float:
-    group = papilio.live_group()
-    mine = samples[group.rank() :: group.size()]
-    total = model.eval()(mine, labels=mine).loss * len(mine)
-    dist.all_reduce(total, group=group)
-    return total.item() / len(samples)
+    while True:
+        group = papilio.live_group()
+        mine = samples[group.rank() :: group.size()]
+        total = model.eval()(mine, labels=mine).loss * len(mine)
+        with contextlib.suppress(papilio.PeerFailed):  # a member has died, so begin again
+            dist.all_reduce(total, group=group)
+            return total.item() / len(samples)
 
 
 def main() -> None:

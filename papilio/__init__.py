@@ -40,6 +40,7 @@ from papilio._backend.runtime import (
     _launched,
     _nccl_groups,
     _notes,
+    _program,
     _same_model,
 )
 from papilio._backend.runtime._notes import Note as _Note
@@ -179,6 +180,7 @@ def _create(dist_options, pg_options):
     native = _native.load()
     _gpus.install()
     _same_model.install()
+    _program.install()
     _backend_names.install_if_needed()
     settings = _settings_of(pg_options, native)
     name = dist_options.group_id or "world"

@@ -202,9 +202,9 @@ def strict() -> contextlib.AbstractContextManager[None]:
 def tolerant() -> contextlib.AbstractContextManager[None]:
     """Returns a context in which collectives continue without a failed rank.
 
-    It overrides ``mode="strict"``, and declares that the ranks are replicas. Under ``attach()`` or
-    ``DiLoCo``, it also lets the substitute for an absent rank reach the model, which would
-    otherwise discard the step or raise ``PeerFailed``. All ranks must use it around the same calls.
+    Gathers and broadcasts then hold another rank's data in place of an absent rank's, and sums are
+    scaled up, where they would otherwise raise ``PeerFailed`` or discard a job's step. It also
+    overrides ``mode="strict"``. All ranks must use it around the same calls.
     """
     return _program_override(strict=False)
 

@@ -151,7 +151,7 @@ _DEFAULTS = {
     "weight": 1.0,
     "fingerprint": "",
     "nonfinite": "propagate",
-    "substitute": "warn",
+    "substitute": "raise",
     "codec": "raw",
     "integrity": "payload",
     "transport": "auto",

@@ -142,7 +142,7 @@ class Event:
     - ``isolated``: The other ranks evicted this rank.
     - ``fallback``: A call ended without its full result.
     - ``blacklisted``, ``readmitted``: A rank's data was excluded, or is included again.
-    - ``view``: The membership changed, or a rank began to substitute for an absent one.
+    - ``view``: The membership changed.
     - ``rejoined``: A restarted rank became a member again.
     - ``equivocation``: A reducer sent different results to different ranks.
 

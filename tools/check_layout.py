@@ -30,7 +30,7 @@ TRANSPORT_INTERFACES = {
 }  # fmt: skip
 VALUES = {"fault/options.hpp", "fault/report.hpp"}
 MEMBERSHIP = {f"fault/membership/{name}.hpp" for name in ("admission", "rules", "stragglers")}
-MEMBERSHIP |= {"fault/host_vote.hpp", "fault/attempt_vote.hpp"}
+MEMBERSHIP |= {"fault/host_vote.hpp", "fault/attempt_vote.hpp", "fault/absence.hpp"}
 ARROWS = {
     "core": {"core"},
     "fault": {"core", "fault"},

@@ -54,9 +54,10 @@ SUITES = {
                     then=(f"{TIMED} {PYTHON} tools/run_tests.py --tier timing --jobs 1",)),
     "trainings": entry("Run DDP programs through every fault", "extension",
                        f"{PYTHON} tests/faults/trainings"),
-    "programs": entry("Compare 600 generated training programs with their replays", "stand-in",
+    "programs": entry("Compare 800 generated training programs with their replays", "stand-in",
                       f"{SOAK} {PYTEST} tests/integration/training/test_generated_programs.py "
                       "tests/integration/training/test_generated_hazards.py "
+                      "tests/integration/training/test_generated_absences.py "
                       "tests/integration/gpu/test_gpu_programs.py"),
     "replicas": entry("Compare 100 generated programs with parallel replicas with their replays",
                       "stand-in", f"{PYTHON} tests/integration/training/generated_replicas.py"),

@@ -6,13 +6,15 @@
 
 namespace papilio {
 
+inline bool isLinear(ReduceOp op) {
+  return op == ReduceOp::sum || op == ReduceOp::avg || op == ReduceOp::premul_sum;
+}
+
 // Whether the call is a mean of floats, or such a mean times the number of ranks. It can then be
 // weighted, and can omit a rank. Integer sums are scaled too. In other calls, the next rank
 // substitutes for a lost one.
 inline bool averages(const RoundShape& shape) {
-  const bool linear =
-      shape.op == ReduceOp::sum || shape.op == ReduceOp::avg || shape.op == ReduceOp::premul_sum;
-  return sums(shape.kind) && linear && isFloating(shape.dtype);
+  return sums(shape.kind) && isLinear(shape.op) && isFloating(shape.dtype);
 }
 
 // The result of such a one in a group of so many ranks is the mean, times this.

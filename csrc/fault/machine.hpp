@@ -238,7 +238,6 @@ class Machine {
   std::vector<ReportChunk> localOf(const Local& local, ChunkIndex chunk) const;
   Report reportOf(Seq seq, const Local& local, bool failed);
   void blame(Report& report, const ContributorSet& missing, const ContributorSet& dropped) const;
-  void sayWhoStandsIn(const Report& report);
 
   Recycler memory_;  // of rounds
   MachineConfig config_;
@@ -254,7 +253,6 @@ class Machine {
   std::pmr::map<Seq, Local> locals_{&memory_};
   std::pmr::map<Place, std::pmr::map<Rank, Given>> given_{&memory_};
   std::map<Rank, std::string> evidence_;
-  ContributorSet stood_in_for_;  // of whom that was said
   std::uint32_t lag_samples_ = 0;
   DigestCheck digest_check_;
   ContributorSet equivocated_;  // reducers of whom that was said

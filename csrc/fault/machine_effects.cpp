@@ -171,7 +171,6 @@ void Machine::translate(const protocol::effect::Finish& e) {
   if (it == locals_.end()) return;
   Report report = reportOf(e.seq, it->second, static_cast<bool>(e.error));
   remember(e.seq, it->second);
-  if (!e.error && !averages(report.shape)) sayWhoStandsIn(report);
   locals_.erase(it);
   finish({e.seq, std::move(report), e.error});
 }

@@ -6,26 +6,6 @@
 
 namespace papilio::fault {
 
-// Said once of each.
-void Machine::sayWhoStandsIn(const Report& report) {
-  // Only Papilio's own gathers have an even fingerprint, and they ignore substitutes.
-  if (report.shape.fingerprint != 0 && report.shape.fingerprint % 2 == 0) return;
-  for (const auto& [rank, reason] : report.blamed) {
-    const ContributorSet able =
-        sums(report.shape.kind) ? core_.liveMembers().in() : core_.liveMembers().validators();
-    Rank next = rank;
-    do next = Rank{(next.value + 1) % members_.size()};
-    while (!able.contains(next) && next != rank);
-    if (stood_in_for_.contains(rank)) continue;
-    stood_in_for_.insert(rank);
-    notify(EventKind::view, rank, reason, report.seq,
-           "rank " + std::to_string(next.value) + " stands in for rank " +
-               std::to_string(rank.value) +
-               " in gathers, and the lowest live rank replaces it as broadcast root. If "
-               "the ranks hold sharded state, use dist.new_group(group_desc=\"parts\")");
-  }
-}
-
 // What a chunk holds without a result: this rank's data, or that of its host.
 std::vector<ReportChunk> Machine::localOf(const Local& local, ChunkIndex chunk) const {
   const auto within = local.layout.range(chunk);

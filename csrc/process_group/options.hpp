@@ -25,7 +25,7 @@ struct Settings {
   std::string encryption = "auto";
   std::string gpu_direct = "auto";
   std::string log_level = "warn";
-  std::string substitute = "warn";
+  std::string substitute = "raise";
   std::string hierarchy = "auto";
   std::string host_backend = "auto";  // adds up tensors on devices within a host
   Duration gpu_timeout = 120s;

@@ -2,8 +2,8 @@
 
     torchrun --nproc-per-node 2 examples/frameworks/with_deepspeed.py
 
-Each rank holds a part of the optimizer's state that nobody else has, so the group is strict: where
-a rank is lost, all others get an exception that names it, and start again from a checkpoint.
+Each rank holds a part of the optimizer's state that nobody else has. If a rank is lost, all others
+therefore get an exception that names it, and start again from a checkpoint.
 """
 
 import os
@@ -12,7 +12,6 @@ import torch
 import torch.distributed as dist
 
 os.environ.setdefault("DS_ACCELERATOR", "cuda" if torch.cuda.device_count() >= 2 else "cpu")
-os.environ.setdefault("PAPILIO_MODE", "strict")
 
 import deepspeed  # noqa: E402 - it reads the environment
 

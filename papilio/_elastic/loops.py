@@ -6,6 +6,7 @@ import pathlib
 from collections.abc import Generator, Iterator
 from typing import Any
 
+from papilio._backend.runtime import _program
 from papilio._elastic.batches import Batches
 from papilio._elastic.dealer import Dealer, size_of
 from papilio._elastic.training import SyncTraining
@@ -23,7 +24,6 @@ from papilio._state.records import DataPosition
 
 class SyncLoops:
     def __init__(self, training: SyncTraining) -> None:
-        self.external = False  # a framework's callback calls the boundaries
         self.has_framework = False  # a callback runs the loops, and saves on the leader
         self._training = training
         self._job = training.job
@@ -52,7 +52,7 @@ class SyncLoops:
         loop.require_batches()
         if membership.was_member:
             position.step = position.step + 1 if self._next_step is None else self._next_step
-        if loop.running or self.external:
+        if loop.running:
             return
         if self._job.settings.save_every and not loop.place:
             raise ValueError(
@@ -64,21 +64,11 @@ class SyncLoops:
         if membership.has_outlived_job():
             end(membership.group, f"the others have finished the job before step {position.step}")
 
-    def before_batch(self, place: str) -> bool:
-        """A framework's loop is about to fetch a batch. Returns True if this rank has rejoined, or
-        has found that the loop is over; the framework must then move to the job's position."""
-        self._loop.place, joins = place, self._job.joins
-        if not self._loop.attempted:
-            return False
-        if not self._training.end_step(place) and not self._loop.is_shared:
-            self._loop.refuse()
-        return self._job.joins != joins
-
     def finish_external(self, place: str) -> None:
         self._loop.finish(place)
 
     def rejoin(self) -> None:
-        if self._loop.running or self.external:
+        if self._loop.running:
             self._membership.withdraw()  # it joins at the end of the iteration
             return
         with self._job.hangs.joining():
@@ -187,7 +177,8 @@ class SyncLoops:
                 self._begin_iteration()
                 if self._training.validation:
                     self._training.validation.assign_step(self._training.excluded)
-                yield position.step
+                with _program.iteration():
+                    yield position.step
                 warms_up = loop.attempted and not membership.was_member
                 position.step = WARM_UP_STEP if warms_up else self._next_step
                 self._end_iteration()
@@ -271,7 +262,7 @@ class SyncLoops:
                 training.batch_check.add(dealt.batch, order.readers.of[self._membership.rank])
             ends_step = drives and not position.rounds
             put_back = functools.partial(self._return_to, before, places)
-            with contextlib.ExitStack() as stack:
+            with _program.iteration(), contextlib.ExitStack() as stack:
                 for ddp in () if dealt.averages else self._job.replica.wrappers:
                     stack.enter_context(ddp.no_sync())
                 try:

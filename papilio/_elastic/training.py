@@ -66,7 +66,7 @@ class SyncTraining:
         # Checkpoints of a model that may have diverged must not displace the earlier ones.
         self.loop.saver.postpones = lambda: self.check.judge.bad_steps >= _SUSPICIOUS_STEPS
         self._per_rank = PerRankState(membership, replica, job.settings.local, job.settings.check)
-        self._substitutes = Substitutes(membership, replica, replica.grid)
+        self._substitutes = Substitutes(membership, replica)
         self._pipelines = PipelineWatch(replica, job.group, replica.grid, "attach()")
         self._skipped_steps = SkippedSteps(job.group, replica)
         self.gradients.hooks_tensors = self._replicas is not None
@@ -116,7 +116,6 @@ class SyncTraining:
         if self.validation:
             self.validation.end_step()
         self._per_rank.close()
-        self._substitutes.close()
         self._pipelines.close()
         self._hooks.close()
         self.stragglers.close()

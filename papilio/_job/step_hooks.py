@@ -6,7 +6,6 @@ from typing import Any
 
 import torch
 
-from papilio import _native
 from papilio._state.companions import innermost
 from papilio._state.parts import parameters_of
 
@@ -41,11 +40,9 @@ class StepHooks:
         self._decided: bool | None = None  # inside scaler.step()
         self._hidden: list[tuple[torch.Tensor, torch.Tensor]] = []
         self.scalers: list = []
-        self._depth = 0  # of updates under way; a subclass may call its base's step()
-        self._set_updating = _native.load().set_updating
         # torch.compile(optimizer.step) would trace the hooks, whose collectives it cannot follow.
         self._decide = torch.compiler.disable(self._decide_eagerly)
-        self._around_closure = torch.compiler.disable(self._around_closure_eagerly)
+        self._after_closure = torch.compiler.disable(self._hide_if_skipped)
         before = torch.compiler.disable(self._before)
         after = torch.compiler.disable(self._after)
         self._handles = [optimizer.register_step_pre_hook(before) for optimizer in optimizers]
@@ -58,7 +55,6 @@ class StepHooks:
                 scaler.step = _ScalerStep(scaler, self._through_scaler)
 
     def close(self) -> None:
-        self._set_updating(False)
         for handle in self._handles:
             handle.remove()
         while self.scalers:
@@ -87,31 +83,16 @@ class StepHooks:
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
         if not callable(closure):
             self._hide_if_skipped(optimizer)
-            self._nest(1)
             return None
 
         def checked() -> Any:
-            self._around_closure(optimizer, has_run=False)
             loss = closure()
-            self._around_closure(optimizer, has_run=True)
+            self._after_closure(optimizer)
             return loss
-
-        self._nest(1)
 
         if len(args) > 1:
             return (args[0], checked, *args[2:]), kwargs
         return args, kwargs | {"closure": checked}
-
-    def _around_closure_eagerly(self, optimizer: Any, has_run: bool) -> None:
-        """A closure is no part of the update, and may gather metrics or broadcast buffers."""
-        if has_run:
-            self._hide_if_skipped(optimizer)
-        self._nest(1 if has_run else -1)
-
-    def _nest(self, change: int) -> None:
-        """Within an update, gathers and broadcasts fail rather than substitute for a rank."""
-        self._depth = max(0, self._depth + change)
-        self._set_updating(self._depth > 0)
 
     def _hide_if_skipped(self, optimizer: Any) -> None:
         """Zero gradients would still apply momentum and weight decay, but missing ones do not."""
@@ -121,7 +102,6 @@ class StepHooks:
                 parameter.grad = None
 
     def _after(self, *_: Any) -> None:
-        self._nest(-1)
         while self._hidden:
             parameter, gradient = self._hidden.pop()
             parameter.grad = gradient

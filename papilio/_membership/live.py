@@ -10,7 +10,7 @@ from torch.distributed.distributed_c10d import _world
 
 from papilio import _torch_compat
 from papilio._backend.group.group import Group
-from papilio._backend.runtime import _notes
+from papilio._backend.runtime import _program
 from papilio._membership.discovery import discovery
 from papilio._membership.followers import LiveGroups
 from papilio._membership.membership import Membership
@@ -45,7 +45,7 @@ def leader(group=None) -> int:
     In a job-driven loop, the others wait up to ``busy_timeout`` for the next step of a rank that
     this call has named, so it may evaluate or save.
     """
-    _notes.tell_once(_notes.Note.RECOVERS)
+    _program.names_leader = True
     if _in_live_world and group is None:
         return 0
     handle = Group.of(group)
@@ -72,14 +72,14 @@ def _lowest_live_rank(handle: Group) -> int:
 def live_group(group: dist.ProcessGroup | None = None) -> dist.ProcessGroup:
     """Returns a process group of the current members, with the ranks 0 to k - 1.
 
-    Use it where a substitute for an absent rank would be wrong: in evaluation, in contrastive
+    Use it for calls that need every rank of their group: in evaluation, in contrastive
     losses, and as ``process_group`` of ``torch.distributed.checkpoint.save``. This is a collective,
     so all ranks must call it. Call it again for each use; it returns the same group until the
     members change. A rank that is not a member gets a group of its own.
 
-    If a member dies after this call, the group behaves like any other: sums are scaled, gathers
-    warn, and ``dcp.save`` and the backward pass of a differentiable all-gather raise
-    ``PeerFailed``. Bans do not apply in this group.
+    If a member dies after this call, the group behaves like any other. An evaluation or
+    ``dcp.save`` then raises ``PeerFailed`` on all members, which can repeat it in a new group. A
+    job discards a training step that has gathered. Bans do not apply in this group.
     """
     handle = Group.of(group)
     made = (live := LiveGroups.of(handle)).made

@@ -24,7 +24,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from papilio._state import dtensors, rng, subclasses, taint
+from papilio._state import dtensors, rng, subclasses
 
 _SEQUENCES: dict[str, Any] = {
     kind.__name__: kind for kind in (torch.Size, list, tuple, set, frozenset, collections.deque)
@@ -81,7 +81,7 @@ class Encoder:
 
     def encode(self, node: Any, path: str = "") -> Any:
         if isinstance(node, torch.Tensor):
-            return self._encode_tensor(taint.plain(node), path)
+            return self._encode_tensor(node, path)
         if isinstance(node, np.ndarray | np.generic) and node.dtype.kind not in "OV":
             shape = node.shape if isinstance(node, np.ndarray) else None
             return ["numpy", self._add(as_tensor(node.tobytes()), path), node.dtype.str, shape]

@@ -96,7 +96,8 @@ class Worker:
             if is_ours(backend):
                 import papilio
 
-                extra, name = papilio.Options(**options | OURS[backend]), "papilio"
+                given = {"substitute": "warn"} | options  # so that gathers go on through a fault
+                extra, name = papilio.Options(**given | OURS[backend]), "papilio"
             elif backend == IDLE:  # its module registers it
                 importlib.import_module("torch.testing._internal.distributed.fake_pg")
             limit = datetime.timedelta(seconds=timeout)

@@ -73,9 +73,10 @@ class LightningLoop:
             (loop, "update_lr_schedulers", self._update_schedulers),
             (loop, "_num_ready_batches_reached", lambda _: loop.batch_progress.is_last_batch),
             (loop, "_should_check_val_fx", self._should_validate),
-            (loop.val_loop, "run", self._with_shared_weights),
-            (trainer, "save_checkpoint", self._with_shared_weights),
         ]
+        if isinstance(course, DiLoCoCourse):
+            self._wrappers.append((loop.val_loop, "run", self._with_shared_weights))
+            self._wrappers.append((trainer, "save_checkpoint", self._with_shared_weights))
         for owner, name, wrapper in self._wrappers:
             wrap(owner, name, wrapper)
         course.step_schedulers = lambda: self._step_schedulers("step")

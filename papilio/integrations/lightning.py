@@ -1,23 +1,25 @@
 """Callbacks for Lightning's Trainer."""
 
-import contextlib
 import functools
-from collections.abc import Callable, Iterator
-from typing import Any, cast
+from collections.abc import Iterator
+from typing import Any
 from unittest import mock
 
 import torch
-import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from papilio._backend.group.group import Group
-from papilio._elastic.loops import SyncLoops
 from papilio._internet.member import is_invited
-from papilio._job.data.wrappers import is_indexed
 from papilio.integrations import _callback
 from papilio.integrations._callback import AttachingCallback, AveragingCallback, wrap
 from papilio.integrations._course import Course
 from papilio.integrations._lightning_loop import LightningLoop, loader_of, obstacle, plan_of
+from papilio.integrations._lightning_members import (
+    Evaluation,
+    among_members,
+    sampler_of,
+    tolerantly,
+)
 
 try:
     from lightning.pytorch import Callback
@@ -73,46 +75,8 @@ class _Progress:
                 one.load_state_dict(state[name])
 
 
-def _among_members(base: Any) -> type:
-    """Extends a strategy, so that it relies neither on rank 0 nor on absent ranks."""
-
-    class AmongMembers(base):
-        sharing: list[int]  # the ranks among which the data is split
-        attached = False
-
-        @property
-        def distributed_sampler_kwargs(self) -> dict[str, int]:
-            return {"num_replicas": len(self.sharing), "rank": self.sharing.index(dist.get_rank())}
-
-        def broadcast(self, obj: Any, src: int = 0) -> Any:
-            if self.attached:  # before that, a restarted rank replays its predecessor's results
-                members = Group.of().gather().everyone
-                src = src if src in members else min(members)
-            return super().broadcast(obj, src)
-
-        def save_checkpoint(
-            self, checkpoint: dict, filepath: Any, storage_options: Any = None
-        ) -> None:
-            if _callback.leads():
-                self.checkpoint_io.save_checkpoint(checkpoint, filepath, storage_options)
-
-        def remove_checkpoint(self, filepath: Any) -> None:
-            if _callback.leads():
-                self.checkpoint_io.remove_checkpoint(filepath)
-
-    return AmongMembers
-
-
 def _schedulers_of(trainer: Any) -> list:
     return [config.scheduler for config in trainer.lr_scheduler_configs]
-
-
-def _is_split_by_lightning(loader: Any) -> bool:
-    """Any other loader may hold only this rank's data."""
-    sampler = (
-        getattr(loader.batch_sampler, "sampler", loader.sampler) if is_indexed(loader) else None
-    )
-    return type(sampler).__name__ in ("DistributedSampler", "DistributedSamplerWrapper")
 
 
 def _save_at_exit(trainer: Any) -> str | None:
@@ -143,13 +107,15 @@ class PapilioCallback(AttachingCallback, Callback):
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         strategy, group = trainer.strategy, Group.of()
         if not hasattr(strategy, "sharing"):
-            strategy.__class__ = _among_members(type(strategy))
-        if stage != "fit":
-            strategy.sharing = list(group.gather().everyone)
-        elif is_invited() and not obstacle(trainer):
-            strategy.sharing = [group.rank]  # the world size counts empty slots
-        else:  # a rank that returns needs a share of the same length as the others'
-            strategy.sharing = list(range(group.size))
+            strategy.__class__ = among_members(type(strategy))
+            epochs = trainer.fit_loop.epoch_loop
+            for loop in (trainer.validate_loop, trainer.test_loop, trainer.predict_loop):
+                Evaluation(trainer, loop)
+            Evaluation(trainer, epochs.val_loop)
+            if hasattr(epochs, "_broadcast_sigterm_tensor"):
+                wrap(epochs, "_broadcast_sigterm_tensor", tolerantly)
+        # The world size counts empty slots. In a cluster, all shares must have the same length.
+        strategy.sharing = [group.rank] if is_invited() else list(range(group.size))
 
     def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict) -> None:
         self._place = checkpoint.get(_PLACE)
@@ -160,10 +126,17 @@ class PapilioCallback(AttachingCallback, Callback):
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         loader, why = loader_of(trainer), obstacle(trainer)
-        if not (why or _is_split_by_lightning(loader)):
-            why = "a loader that the script splits by rank"
+        if not (why or sampler_of(loader)):
+            why = "a stream, or a loader that the script splits by rank"
+        if why:
+            raise ValueError(
+                f"papilio: PapilioCallback cannot deal the data with {why}, so the job would skip "
+                "an absent rank's share. Train on one DataLoader over the whole dataset with "
+                "automatic optimization, or remove the callback and start the script with "
+                "`papilio run --backend papilio --checkpoints ...`"
+            )
         accumulate = trainer.accumulate_grad_batches
-        options = self._begin(None if why else loader, accumulate)
+        options = self._begin(loader, accumulate)
         options["compare"]["accumulate_grad_batches"] = accumulate  # each batch has collectives
         self._attach(
             pl_module,
@@ -174,9 +147,6 @@ class PapilioCallback(AttachingCallback, Callback):
             options,
         )
         trainer.strategy.attached = True
-        if why:
-            self._keep_shares(trainer, why)
-            return
         course = self._course = self._open_course(plan_of(trainer, len(trainer.strategy.sharing)))
         place, self._place = self._place, None
         if place is None:
@@ -189,39 +159,7 @@ class PapilioCallback(AttachingCallback, Callback):
         LightningLoop(trainer, course)
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
-        if not self._course:
-            _callback.unwrap(trainer.fit_loop.epoch_loop, "advance")
-            self._loops.finish_external(self._loop_name)
         self._course = None
-
-    # With data that the job cannot deal, each rank keeps the share that Lightning has given it.
-
-    def _keep_shares(self, trainer: Any, why: str) -> None:
-        group, fit = Group.of(), trainer.fit_loop
-        group.say(
-            f"the job cannot deal the data with {why}, so the share of an absent rank is skipped; "
-            "use one DataLoader over the whole dataset"
-        )
-        if len(trainer.strategy.sharing) < group.size:
-            trainer.strategy.sharing, fit._combined_loader = list(range(group.size)), None
-            fit.setup_data()
-        self._loops, self._loop_name = cast(SyncLoops, self.job._loops), "Lightning's loop"
-        self._loops.external = True
-        # No callback hook runs between two batches, where all ranks are at the same point.
-        wrap(fit.epoch_loop, "advance", functools.partial(self._advance, trainer))
-
-    def _advance(self, trainer: Any, advance: Callable, fetcher: Any) -> None:
-        if self._loops.before_batch(self._loop_name):
-            if not self.job.joined:
-                raise StopIteration  # the others have finished
-            for loader in fetcher.combined_loader.flattened:
-                for holder in (loader, getattr(loader, "batch_sampler", None)):
-                    with contextlib.suppress(AttributeError):
-                        holder.sampler.set_epoch(trainer.current_epoch)  # type: ignore[union-attr]
-            iter(fetcher)
-            for _ in range(trainer.fit_loop.epoch_loop.batch_progress.current.ready):
-                next(fetcher)
-        advance(fetcher)
 
 
 class _OnOneHost(SingleDeviceStrategy):

@@ -104,7 +104,8 @@ def _evaluate_all(trainer: Any, evaluate: Callable, loader: Any, *args: Any, **k
     """The Trainer splits the data among all ranks. Without one, each member evaluates all of it."""
     group = Group.of()
     if len(group.gather().everyone) == group.size:
-        output = evaluate(loader, *args, **kwargs)
+        with papilio.tolerant():  # the next line decides whether the output counts
+            output = evaluate(loader, *args, **kwargs)
         if len(group.gather().everyone) == group.size:
             return output
     dataset = loader.dataset

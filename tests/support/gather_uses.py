@@ -1,8 +1,5 @@
 """What scripts do with a gather's result. Rank 1 of three is dead, so each gather substitutes."""
 
-import copy
-import io
-
 import torch
 import torch.distributed as dist
 from scripts import die_once, train, updates
@@ -20,31 +17,13 @@ def gather(tensor):
     return torch.cat(parts)
 
 
-def logged(model, features):
-    metric = gather(features).mean()
-    assert f"{metric:.2f}" == f"{metric.item():.2f}" and repr(metric).startswith("tensor(")
-    torch.save(copy.deepcopy([metric]) + [metric], file := io.BytesIO())
-    assert torch.load(io.BytesIO(file.getvalue()), weights_only=True) == [metric.numpy()] * 2
-    dist.all_gather_object(texts := [None] * 3, "a long enough text")
-    assert len(set(texts)) == 1
-    return features.to(metric).sum() + torch.zeros_like(metric)
-
-
-def evaluated(model, features):
-    with torch.inference_mode():
-        assert gather(model.module(features)).argmax(1).shape == (12,)
-    return features.sum()
-
-
 def counted(model, features):
     return features.sum() / gather(torch.tensor([4])).sum()
 
 
-def reused(model, features):
-    dist.all_gather(parts := list(whole := torch.empty(3, 4, 8)), features.detach())
+def tolerated(model, features):
     with papilio.tolerant():
-        dist.all_gather(parts, features.detach())
-    return (features * whole).sum()
+        return (features @ gather(features).T).sum()
 
 
 def rewards(model, features):
@@ -54,28 +33,33 @@ def rewards(model, features):
     return (features * own).sum()
 
 
-def views(model, features):
-    dist.all_gather(list(whole := torch.empty(3, 4, 8)), features.detach())
-    return (features * whole).sum()
+def numbers(model, features):
+    return features.sum() * gather(features).mean().item()
 
 
-def queued(model, features):
-    queue = torch.zeros(8, 24)
-    queue[:, :12] = gather(features).T
-    return (features @ queue.clone().detach()).sum()
+def objects(model, features):
+    dist.all_gather_object(texts := [None] * 3, "a long enough text")
+    return features.sum() * len(set(texts))
 
 
-def gradients(model, features):
-    bias = model.module[0].bias
-    bias.grad = torch.zeros(8)
-    bias.grad.data.copy_(gather(torch.rand(1, 8)).mean(0))
+def momentum_keys(model, features):
+    with torch.no_grad():
+        keys = gather(model.module(torch.randn(4, 8)))
+    return (features @ keys.T).sum()
+
+
+def partial_sums(model, features):
+    dist.all_reduce(features.detach())
     return features.sum()
 
 
-def parameters(model, features):
-    bias = model.module[0].bias
-    bias.data.copy_(gather(bias[None]).mean(0))
-    return features.sum()
+def from_absent_root(model, features, root=1):
+    dist.broadcast(factor := torch.ones(1), root)
+    return features.sum() * factor
+
+
+def from_present_root(model, features):
+    return from_absent_root(model, features, root=2)
 
 
 def in_backward(model, features):
@@ -93,27 +77,12 @@ def functional(model, features):
     return (features @ keys.T).sum()
 
 
-def functional_logged(model, features):
-    assert functional(model, features).isfinite()
-    return features.sum()
-
-
 def compiled_gather(model, features):
     return torch.compile(functional, backend="aot_eager", fullgraph=True)(None, features)
 
 
-def compiled_loss(model, features):
-    loss = torch.compile(lambda queries, keys: (queries @ keys.T).sum(), backend="aot_eager")
-    return loss(features, gather(features))
-
-
-def compiled_metric(model, features):
-    assert torch.compile(lambda keys: keys.abs().sum(), backend="aot_eager")(gather(features)) > 0
-    return features.sum()
-
-
-def _lose_rank_1(model, optimizer):
-    job = papilio.attach(model, optimizer)
+def _lose_rank_1(model, optimizer, has_job=True):
+    job = papilio.attach(model, optimizer) if has_job else None
     for step in range(4):
         die_once(dist.get_rank() == 1 and step == 3)
         train(model, optimizer, step)
@@ -155,10 +124,10 @@ def _define_batch_norm_kernels():
     torch.batch_norm_backward_elemt = gradient
 
 
-def batch_norm_errors(model, optimizer):
+def norm_errors(model, optimizer, has_job):
     """Compares the outputs and gradients with those of batch_norm() on the survivors' batches."""
     _define_batch_norm_kernels()
-    _lose_rank_1(model, optimizer)
+    _lose_rank_1(model, optimizer, has_job)
     torch.manual_seed(1)
     joint, upstream = torch.randn(2, 8, 5, dtype=torch.float64)
     joint = joint.clone().requires_grad_()

@@ -43,7 +43,10 @@ MUTANTS = {
         "_job.checkpoints.matching.parts_to_resume",
         lambda replica, _: replica.parts(runtime=False),
     ),
-    "broadcasts are followed": ("_job.transfer.gathers.Gathers._on_broadcast", lambda *_: None),
+    "a substitute discards its step": (
+        "_job.checks.substitutes.Substitutes.take_entered_loss",
+        lambda _: False,
+    ),
     "a skipped step counts": ("_job.skips.Skips._skip_step", lambda *_, **__: None),
 }
 

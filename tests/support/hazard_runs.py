@@ -30,7 +30,7 @@ def _run(program, run, folder):
 def _expected_stop(program):
     """The words of the error that must end the first run, and the step from which it resumes."""
     if program.hazard == "broadcast":
-        return "holds a substitute", SAVE_EVERY
+        return "has lacked a rank", SAVE_EVERY
     last_good = (program.hazard_at - 1) // SAVE_EVERY * SAVE_EVERY
     if program.hazard == "nan_weight" and program.has_one_survivor:
         return f"-step-{last_good}. Check the data", last_good

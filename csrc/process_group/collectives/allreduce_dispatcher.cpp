@@ -32,6 +32,8 @@ WorkPtr AllreduceDispatcher::run(const at::Tensor& tensor, const c10d::Allreduce
   if (!fingerprint.empty() && policy_.tolerant(shape))
     shape.fingerprint = hashBytes(fingerprint) | 1;
   policy_.scattered().note(shape.kind);
+  const auto absence =
+      shape.strict ? Absences::Watch{} : submitter_.watchAbsences(shape, "all_reduce");
   Tried tried{members_.active("all_reduce"), {shape}};
   const ActiveGroup& active = *tried.active;
   auto plan = selectAllreduce(shape, !tensor.is_cpu(), active.topology);
@@ -40,6 +42,7 @@ WorkPtr AllreduceDispatcher::run(const at::Tensor& tensor, const c10d::Allreduce
     if (auto work = sumAtOnce(tensor, opts, tried)) return work;
   }
   Issue issue{"all_reduce", c10d::OpType::ALLREDUCE, opts, {tensor}, {tensor}, {}};
+  issue.absence = absence;
   if (tried.sum.turn) issue.tried = &tried;
   return submitSum(std::move(issue), shape, plan.algorithm, active, clipping);
 }
@@ -85,7 +88,6 @@ WorkPtr AllreduceDispatcher::submitSum(Issue issue, const RoundShape& shape, Alg
       return strictAllreduce(ring, shape, buffer, algorithm);
     });
   }
-  if (members_.standing() == Standing::member) issue.watch = Substitutions::watchSum(shape);
   engine::AllreduceRequest request{nullptr, shape, algorithm};
   if (shape.clipped) {
     request.places = std::make_shared<const engine::Places>(engine::Places{.clipping = clipping});

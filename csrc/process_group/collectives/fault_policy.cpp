@@ -1,7 +1,6 @@
 #include "process_group/collectives/fault_policy.hpp"
 
 #include <ATen/ThreadLocalPythonObjects.h>
-#include <torch/csrc/autograd/graph_task.h>
 #include <torch/csrc/python_headers.h>
 
 #include "core/kinds.hpp"
@@ -30,8 +29,6 @@ ModeOverride exchangeModeOverride(ModeOverride mode) {
   if (mode == ModeOverride::strict || mode == ModeOverride::tolerant) program_overrides = true;
   return std::exchange(own_override, mode);
 }
-
-bool inBackwardPass() { return torch::autograd::get_current_graph_task_id() != -1; }
 
 RoundShape shapeFor(OpKind kind, const at::Tensor& tensor) {
   RoundShape shape;

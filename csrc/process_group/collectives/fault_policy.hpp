@@ -6,8 +6,8 @@
 
 #include <atomic>
 
+#include "process_group/collectives/program_state.hpp"
 #include "process_group/collectives/sharding.hpp"
-#include "process_group/collectives/substitution.hpp"
 #include "process_group/membership/group_membership.hpp"
 
 namespace papilio::pg {
@@ -18,11 +18,9 @@ enum class ModeOverride : std::uint8_t { none, strict, tolerant, internal };
 // Internal gathers carry this fingerprint, so they never match a call of the program.
 inline constexpr std::uint64_t kInternalFingerprint = 2;
 // Autograd runs the backward pass of a GPU on a thread of its own, which inherits the override of
-// the thread that called it through torch's thread-local objects (papilio/_groups.py).
+// the thread that called it through torch's thread-local objects (papilio/_api.py).
 ModeOverride modeOverride();
 ModeOverride exchangeModeOverride(ModeOverride mode);
-
-bool inBackwardPass();  // of this thread
 
 RoundShape shapeFor(OpKind kind, const at::Tensor& tensor);
 

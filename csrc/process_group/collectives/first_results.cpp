@@ -117,4 +117,14 @@ bool FirstResults::knows(const char* op, const std::vector<at::Tensor>& outputs)
          fitsEntry(entries_[next_], outputs);
 }
 
+void FirstResults::miss(Shape shape) {
+  std::lock_guard lock(mutex_);
+  if (!std::ranges::contains(missed_, shape)) missed_.push_back(std::move(shape));
+}
+
+std::vector<FirstResults::Shape> FirstResults::takeMissed() {
+  std::lock_guard lock(mutex_);
+  return std::exchange(missed_, {});
+}
+
 }  // namespace papilio::pg

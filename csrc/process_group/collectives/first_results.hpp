@@ -51,6 +51,10 @@ class FirstResults : public std::enable_shared_from_this<FirstResults> {
   std::optional<std::size_t> recallPosition() const;
   // Would the next one get its outputs from there?
   bool knows(const char* op, const std::vector<at::Tensor>& outputs) const;
+  // The shapes of the tensors that a restarted rank has kept, because no entry holds their result.
+  using Shape = std::vector<std::int64_t>;
+  void miss(Shape shape);
+  std::vector<Shape> takeMissed();
 
  private:
   enum class State : std::uint8_t { writes, recalls, ended };
@@ -64,6 +68,7 @@ class FirstResults : public std::enable_shared_from_this<FirstResults> {
   std::size_t next_ = 0;
   std::uint64_t bytes_ = 0;
   std::vector<Entry> entries_;
+  std::vector<Shape> missed_;
 };
 
 }  // namespace papilio::pg

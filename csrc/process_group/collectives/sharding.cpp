@@ -79,4 +79,15 @@ engine::DoneFn requiringAll(engine::DoneFn done) {
   };
 }
 
+bool ScatteredWork::note(OpKind kind) {
+  // Each object collective moves the sizes first, and then the bytes.
+  static constexpr std::array kCalls{OpKind::allgather, OpKind::gather, OpKind::broadcast,
+                                     OpKind::broadcast};
+  const std::size_t remaining = remaining_.load(std::memory_order_relaxed);
+  const bool expected = remaining > 0 && kCalls[kCalls.size() - remaining] == kind;
+  const std::size_t next = expected ? remaining - 1 : 0;
+  remaining_.store(kind == OpKind::scatter ? kCalls.size() : next, std::memory_order_relaxed);
+  return expected;
+}
+
 }  // namespace papilio::pg

@@ -4,6 +4,7 @@
 // this.
 #pragma once
 
+#include <atomic>
 #include <cstdint>
 #include <mutex>
 #include <string_view>
@@ -54,6 +55,17 @@ class ShardingSeen {
   std::mutex mutex_;
   bool scatters_ = false;
   ContributorSet roots_;
+};
+
+// torch.distributed.checkpoint scatters a plan, gathers what each rank has written, and broadcasts
+// the outcome. A substitute in these calls would report work that nobody did.
+class ScatteredWork {
+ public:
+  // Takes each collective in program order. Returns true if it must not substitute.
+  bool note(OpKind kind);
+
+ private:
+  std::atomic<std::size_t> remaining_{0};
 };
 
 }  // namespace papilio::pg

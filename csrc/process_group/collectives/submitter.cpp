@@ -76,7 +76,7 @@ WorkPtr Submitter::submitAny(Issue issue, bool message, Make make, Fits fits) {
     issue.gpu_call->op = on_device;
     issue.gpu_call->recorded = first_entry.has_value();
   }
-  auto watched = issue.watch ? std::optional(context) : std::nullopt;
+  auto watched = issue.absence.need != fault::Need::none ? std::optional(context) : std::nullopt;
   const bool recorded = at::hasCallbacks() && !coalescing_.inOneCall();
   const std::string title = recorded ? titleOf(issue.op, issue.type) : "";
   auto work = c10::make_intrusive<WorkPapilio>(
@@ -90,7 +90,7 @@ WorkPtr Submitter::submitAny(Issue issue, bool message, Make make, Fits fits) {
   if (parts) noteOwnShard();
   const bool expendable = policy_.expendable();
   auto start = [work, group = active->group, parts, expendable, watched = std::move(watched),
-                substitutions = substitutions_, watch = std::move(issue.watch),
+                absences = absences_, absence = issue.absence,
                 returns = may_return ? members_.sharedStanding() : nullptr, callbacks, on_device,
                 make = std::move(make), first_entry, first_results = first_results_,
                 attempt = issue.tried != nullptr ? &issue.tried->sum : nullptr,
@@ -124,7 +124,7 @@ WorkPtr Submitter::submitAny(Issue issue, bool message, Make make, Fits fits) {
     if (parts) done = requiringAll(std::move(done));
     if (first_entry) done = first_results->around(*first_entry, work->hosts(), std::move(done));
     if (returns) done = orAlone(request, std::move(done), returns);
-    if (watch && watched) done = substitutions->around(*watch, *watched, std::move(done));
+    if (watched && !parts) done = absences->around(absence, *watched, std::move(done));
     if (ended) return done(*ended);
     work->onIssuing(awaited);
     const Seq seq = group->submit(std::move(request), timeout, std::move(done));
@@ -155,10 +155,36 @@ WorkPtr Submitter::submit(Issue issue, MakeStrict make) {
   const bool by_itself = members_.standing() != Standing::member;
   if (by_itself) issue.staged.keepOutputs();
   const auto made_for = members_.active(issue.op)->ring;
-  return submitAny(
-      std::move(issue), false,
-      [=] { return by_itself ? answeredAlone(make(made_for)) : make(made_for); },
-      [=](std::uint32_t size) { return made_for.size == size; });
+  const auto request = [=, is_strict = !policy_.goesOn()] {
+    engine::StrictRequest out = make(made_for);
+    out.needs_all |= is_strict && sums(out.shape.kind);
+    return by_itself ? answeredAlone(std::move(out)) : out;
+  };
+  return submitAny(std::move(issue), false, request,
+                   [=](std::uint32_t size) { return made_for.size == size; });
+}
+
+Absences::Watch Submitter::watchAbsences(const RoundShape& shape, const char* op) {
+  if (members_.standing() != Standing::member) return {};
+  return absences_->watch(shape, op, policy_.trainsAlone());
+}
+
+// What a restarted rank gets before its first step stays in its script, whereas the steps that it
+// runs alone do not count.
+void Submitter::requireRecalled(const Issue& issue, const RoundShape& shape) {
+  const bool moves = shape.kind == OpKind::broadcast || shape.kind == OpKind::allgather;
+  if (!moves || members_.standing() != Standing::alone || shape.numel == 0) return;
+  if (ExemptCalls::active() || modeOverride() >= ModeOverride::tolerant) return;
+  if (programState().trains || first_results_->knows(issue.op, issue.outputs)) return;
+  // The job's state will replace weights that the script broadcasts, but never an object's bytes.
+  const bool may_be_weights = shape.kind == OpKind::broadcast && shape.dtype != DType::uint8;
+  TORCH_CHECK_WITH(DistBackendError, may_be_weights, "papilio: rank ", members_.ring().rank,
+                   " was restarted and cannot get the result that its ", issue.op,
+                   " had at the job's start, because the members keep only the first ",
+                   FirstResults::kMostBytes >> 10,
+                   " KiB of such results. Share a seed or a path instead. If this rank's own "
+                   "values will do, make the call inside papilio.tolerant()");
+  first_results_->miss(issue.inputs.front().sizes().vec());
 }
 
 WorkPtr Submitter::submit(Issue issue, const RoundShape& shape, MakeAgreed agreed,
@@ -167,13 +193,10 @@ WorkPtr Submitter::submit(Issue issue, const RoundShape& shape, MakeAgreed agree
   const auto made_for = members_.active(issue.op)->ring;
   const bool parts = !internal && policy_.shardingSeen().note(shape, made_for.size);
   issue.exact = policy_.scattered().note(internal ? OpKind::barrier : shape.kind);
+  requireRecalled(issue, shape);
   if (parts || issue.exact || !policy_.agrees(shape))
     return submit(std::move(issue), std::move(make));
-  if (!internal) {
-    const bool accepts = modeOverride() == ModeOverride::tolerant;
-    issue.watch = Substitutions::watch(shape, issue.inputs,
-                                       {Rank{made_for.rank}, policy_.trainsAlone(), accepts});
-  }
+  issue.absence = watchAbsences(shape, issue.op);
   return submitAny(
       std::move(issue), false, [=] { return agreed(made_for); },
       [=](std::uint32_t size) { return made_for.size == size; });

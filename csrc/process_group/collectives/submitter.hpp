@@ -4,6 +4,7 @@
 
 #include <array>
 
+#include "process_group/collectives/absences.hpp"
 #include "process_group/collectives/coalescing.hpp"
 #include "process_group/collectives/fault_policy.hpp"
 #include "process_group/collectives/first_results.hpp"
@@ -39,7 +40,7 @@ struct Issue {
   std::shared_ptr<GpuCall> gpu_call{};  // of an all-reduce that begins with a vote
   Tried* tried = nullptr;               // if that holds the turn
   bool exact = false;  // it fails on an evicted rank too, instead of being answered alone
-  std::optional<Substitutions::Watch> watch{};
+  Absences::Watch absence{};
 };
 
 class Submitter {
@@ -47,7 +48,7 @@ class Submitter {
   Submitter(const GroupMembership& members, FaultPolicy& policy)
       : members_(members),
         policy_(policy),
-        substitutions_(std::make_shared<Substitutions>(members.spec().settings)) {}
+        absences_(std::make_shared<Absences>(members.spec().name, members.spec().settings)) {}
 
   // Called when the inputs are in host memory: here, or later on another thread.
   using MakeStrict = std::function<engine::StrictRequest(Ring ring)>;
@@ -60,6 +61,9 @@ class Submitter {
   WorkPtr submit(Issue issue, engine::MessageRequest request);
   // Returns a Work that has already ended, with `error` if that is set.
   WorkPtr ended(const char* op, Millis timeout, const fault::RoundError& error);
+
+  // What a call of this thread that lacks a rank would get.
+  Absences::Watch watchAbsences(const RoundShape& shape, const char* op);
 
   bool deviceIdle() const;  // no collective waits for a device
   // Until everything that was issued has reached the engine.
@@ -81,12 +85,13 @@ class Submitter {
   // of this size? (reconfigure() changes it.)
   template <class Make, class Fits>
   WorkPtr submitAny(Issue issue, bool message, Make make, Fits fits);
+  void requireRecalled(const Issue& issue, const RoundShape& shape);
   std::shared_ptr<DeviceQueue> deviceQueue(bool messages) const;  // may be null
   std::shared_ptr<DeviceQueue> openDeviceQueue(bool messages);
 
   const GroupMembership& members_;
   FaultPolicy& policy_;
-  const std::shared_ptr<Substitutions> substitutions_;
+  const std::shared_ptr<Absences> absences_;
   const std::shared_ptr<WorkLedger> ledger_ = std::make_shared<WorkLedger>();
   const std::shared_ptr<FirstResults> first_results_ = std::make_shared<FirstResults>();
   Coalescing coalescing_;

@@ -255,6 +255,7 @@ void bindMembership(
                              [](Backend& b) { return describesSharding(b.getGroupDesc()); })
       .def("_first_results", &firstResults)
       .def("_end_first_results", [](Backend& b) { b.firstResults().end(); })
+      .def("_take_missed_results", [](Backend& b) { return b.firstResults().takeMissed(); })
       .def("_recall", &recall, py::arg("results"))
       .def("_recall_position", [](Backend& b) { return b.firstResults().recallPosition(); })
       .def("_withdraw", &Backend::withdraw, Unlocked());

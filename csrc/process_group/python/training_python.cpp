@@ -9,7 +9,8 @@
 
 #include "core/checksum.hpp"
 #include "engine/kernels/weighted_sum.hpp"
-#include "process_group/collectives/substitution.hpp"
+#include "process_group/collectives/absences.hpp"
+#include "process_group/collectives/program_state.hpp"
 #include "process_group/device/gpu_hooks.hpp"
 #include "process_group/device/gpu_support.hpp"
 
@@ -81,6 +82,24 @@ void setGpuHooks(bool sees_gpu, py::handle module, std::vector<std::string> nvrt
   };
 }
 
+// The function lives as long as the process, and so does its module.
+void setPythonAdviser(py::handle advise) {
+  setAdviser([advise](const std::string& group, const char* op, fault::Need need) {
+    const py::gil_scoped_acquire gil;
+    advise(group, op, need == fault::Need::root, fault::reasonOf(need));
+  });
+}
+
+// The result can be a method. It has no Python frame, which torch.compile would try to trace.
+py::object exempt(py::object function) {
+  const py::cpp_function call(
+      [function = std::move(function)](const py::args& args, const py::kwargs& kwargs) {
+        const ExemptCalls scope;
+        return function(*args, **kwargs);
+      });
+  return py::reinterpret_steal<py::object>(PyInstanceMethod_New(call.ptr()));
+}
+
 }  // namespace
 
 void bindTraining(
@@ -91,9 +110,13 @@ void bindTraining(
   m.def("payload_checksum", &payloadChecksum, Unlocked());
   m.def("bucket_parameters", &bucketParameters, Unlocked());
   m.def("ignore_foreign_sigterm", &ignoreForeignSigterm);
-  m.def("set_updating", &setUpdating);
+  m.def("nest_update", &nestUpdate);
   m.def("failed_updates", &failedUpdates);
-  m.def("substitutes_in_losses", &substitutesInLosses);
+  m.def("substitutes_in_steps", &substitutesInSteps);
+  m.def("set_iterating", &setIterating);
+  m.def("on_training_mode", &onTrainingMode);
+  m.def("set_adviser", &setPythonAdviser);
+  m.def("exempt", &exempt);
   m.def("set_gpu_hooks", &setGpuHooks);
   py::class_<slices::KernelRate>(m, "KernelRate")
       .def_readonly("kernel", &slices::KernelRate::kernel)

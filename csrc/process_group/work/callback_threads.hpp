@@ -33,6 +33,7 @@ class CallbackThreads {
   // The calling thread, if it runs a job, is about to wait for something that may come through the
   // queue: others do not wait for it.
   static void mayBlock();
+  static bool isCurrent() { return current_ != nullptr; }  // the calling thread is one of these
   // Runs what is queued, then ends the threads. Not from a job. False: a job was still running
   // after `limit`; its thread is left behind.
   bool stop(std::chrono::milliseconds limit = kStopLimit);

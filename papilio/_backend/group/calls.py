@@ -20,7 +20,6 @@ class Call(NamedTuple):
 
     values: tuple  # its arguments, without trailing defaults
     names: list[str]  # of all its arguments
-    result: Any
 
     def argument(self, name: str, default: Any = None) -> Any:
         return dict(zip(self.names, self.values, strict=False)).get(name, default)
@@ -28,10 +27,6 @@ class Call(NamedTuple):
     @property
     def group(self) -> dist.ProcessGroup:
         return dist.ProcessGroup.unbox(self.argument("process_group"))
-
-    @property
-    def work(self) -> dist.Work:
-        return dist.Work.unbox(self.result[-1] if isinstance(self.result, tuple) else self.result)
 
 
 Observer = Callable[[Call], None]
@@ -44,7 +39,7 @@ def _kernel(name: str, operator: Any, names: list[str], keys: Any, *values: Any)
     with torch._C.DisableTorchFunction():
         result = operator.redispatch(keys & _BELOW, *values)
         for observer in tuple(_observers[name]):
-            observer(Call(values, names, result))
+            observer(Call(values, names))
     return result
 
 

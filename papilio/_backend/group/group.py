@@ -44,6 +44,11 @@ class Credentials(NamedTuple):
     has_slot: bool = True
 
 
+def is_inside_tolerant() -> bool:
+    key = "papilio.strict"
+    return torch._C._is_key_in_tls(key) and torch._C._get_obj_in_tls(key) is False
+
+
 @contextlib.contextmanager
 def override_mode(mode: int) -> Iterator[None]:
     native = _native.load()
@@ -429,6 +434,10 @@ class Group:
 
     def recall(self, results: Results) -> None:
         self.backend._recall(results)
+
+    def take_missed_results(self) -> list[list[int]]:
+        """The shapes of the broadcasts that have left a restarted rank with its own values."""
+        return self.backend._take_missed_results()
 
     def recall_position(self) -> int | None:
         return self.backend._recall_position()

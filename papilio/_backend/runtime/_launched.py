@@ -27,17 +27,8 @@ BACKEND = "PAPILIO_BACKEND"
 _POLL = 0.001  # seconds
 
 
-def _mark_update(is_updating: bool) -> None:
-    if _native.load.cache_info().currsize:  # a script with another backend has not loaded it
-        _native.load().set_updating(is_updating)
-
-
 class _StepCounter:
-    """Counts the steps of one optimizer, so that a step with several optimizers counts once.
-
-    It also marks each optimizer's update, in which a gather or a broadcast shows that the state is
-    sharded. Such a call then fails for a lost rank, instead of taking another rank's shard.
-    """
+    """Counts the steps of one optimizer, so that a step with several optimizers counts once."""
 
     def __init__(self, table: StepTable, rank: int) -> None:
         self._table = table
@@ -64,7 +55,6 @@ class _StepCounter:
             return None
 
         def average_and_count() -> Any:
-            _mark_update(False)
             loss = closure()
             self._begin_update(step)
             return loss
@@ -80,13 +70,10 @@ class _StepCounter:
             self._steps = step
             self._table.set_tick(self._rank, 2 * step)
             self._pause()
-        _mark_update(True)
 
     @torch._disable_dynamo
     def after_step(self, *_: Any) -> None:
         self._depth -= 1
-        if self._depth == 0:
-            _mark_update(False)
 
     def _watch_backward_passes(self, optimizer: Any) -> None:
         """No rank can finish a step before this rank has the gradient of any one parameter."""

@@ -13,12 +13,11 @@ class HostChecks:
         grid = replica.model_grid
         self._pipelines = PipelineWatch(replica, membership.group, grid, "DiLoCo")
         self._inner_state = InnerState(replica, membership.was_member)
-        self._substitutes = Substitutes(membership, replica, grid)
+        self._substitutes = Substitutes(membership, replica)
         self._discards_step = False
 
     def close(self) -> None:
         self._pipelines.close()
-        self._substitutes.close()
 
     def before_update(self) -> bool:
         """Returns True if the update must be skipped."""

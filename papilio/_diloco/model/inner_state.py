@@ -9,11 +9,12 @@ import json
 from typing import Any
 
 import torch
+from torch.utils._pytree import tree_leaves
 
 from papilio._backend.group.group import Group
 from papilio._diloco.model.replica import OuterReplica
 from papilio._job.transfer import per_rank
-from papilio._state import dtensors, taint
+from papilio._state import dtensors
 from papilio._state.parts import parameters_of
 
 
@@ -87,6 +88,6 @@ class InnerState:
         states = [opt.state.get(p) for opt in self._replica.optimizers for p in parameters]
         return {
             str(index): tensor
-            for index, tensor in enumerate(taint.tensors_in(states))
-            if tensor.dim() and not dtensors.is_sharded(tensor)
+            for index, tensor in enumerate(tree_leaves(states))
+            if isinstance(tensor, torch.Tensor) and tensor.dim() and not dtensors.is_sharded(tensor)
         }

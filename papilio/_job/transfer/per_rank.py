@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 
 import torch
 
+from papilio._backend.group.group import is_inside_tolerant
 from papilio._errors import PeerFailed
-from papilio._job.transfer.gathers import is_inside_tolerant
 from papilio._membership.membership import Membership
 from papilio._state import companions, dtensors
 from papilio._state.checksum import checksum

@@ -172,11 +172,22 @@ class Coordinator:
         is_alone = len(running) == 1 < self._nodes[-1].stop and len(reports) == len(self._nodes)
         self.order = self.order._replace(is_ending=has_finished or is_alone)
         if has_finished and has_ended:
-            self._end(EXIT_SOME_FAILED if self._has_errors and not self._limits.keep_going else 0)
+            self._finish(now)
         elif self.order.is_leaving:
             self._leave(now, at_checkpoint)
         elif self.lost and not has_finished:
             self._recover(now, silent, has_ended, at_checkpoint, interval)
+
+    def _finish(self, now: float) -> None:
+        """What a script evaluates or predicts at its end lacks the share of a lost rank."""
+        limits = self._limits
+        if not self.lost or limits.keep_going:
+            return self._end(0)
+        cause = f"the script has ended without {named(self.lost)}, so its outputs may be incomplete"
+        if limits.pattern and self._used < limits.restarts and not self.order.is_leaving:
+            return self._restart(now, Phase.KILL, f"{cause}; all ranks restart")
+        self._say(f"{cause}; start it again from its checkpoint, or accept that with --keep-going")
+        self._end(EXIT_SOME_FAILED)
 
     def leave_at_checkpoint(self) -> None:
         self.order = self.order._replace(is_leaving=True)
@@ -312,6 +323,6 @@ class Coordinator:
             stretches.setdefault(absence[:3], []).append(absence.rank)
         return [
             f"optimizer steps {first} to {last} of start {attempt} ran without {named(ranks)}, "
-            "whose samples were left out of the training and of any evaluation in that time"
+            "whose samples were left out of the training"
             for (attempt, first, last), ranks in stretches.items()
         ]

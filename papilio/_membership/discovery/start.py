@@ -10,16 +10,16 @@ import base64
 import contextlib
 import json
 import time
-import warnings
 from typing import Any, NamedTuple
 
+import torch
 import torch.distributed as dist
 
 from papilio import _native, _torch_compat
 from papilio._backend.group import signed
 from papilio._backend.group.group import Group, Results
 from papilio._backend.group.untrusted import parse
-from papilio._errors import DeadlineExceeded, QuorumLost
+from papilio._errors import DeadlineExceeded, Diverged, QuorumLost
 from papilio._membership.links.link_discovery import LinkDiscovery
 from papilio._membership.store import keeper
 
@@ -140,6 +140,20 @@ def recall(group: Group) -> None:
     group.keep(_Recalled, _Recalled(entries))
 
 
+def require_recalled(group: Group, model: torch.nn.Module) -> None:
+    """Raises if this restarted rank has missed a broadcast of anything but weights."""
+    if not (missed := group.take_missed_results()):
+        return
+    replaced = {tensor.shape for tensor in (*model.parameters(), *model.buffers())}
+    if others := [shape for shape in missed if tuple(shape) not in replaced]:
+        raise Diverged(
+            f"papilio: rank {group.rank} was restarted and cannot get the tensor of shape "
+            f"{others[0]} that was broadcast at the job's start, because the members keep only the "
+            "first 256 KiB of such results. Make it a buffer of the model, or share a seed or a "
+            "path instead. If this rank's own values will do, broadcast inside papilio.tolerant()"
+        )
+
+
 def _has_objects(process_group: Any, count: int) -> bool:
     """Whether the next two results are the sizes and the bytes of so many broadcast objects."""
     if not (group := Group.if_papilio(process_group)) or not (recalled := group.find(_Recalled)):
@@ -149,11 +163,4 @@ def _has_objects(process_group: Any, count: int) -> bool:
     match recalled.entries[position : position + 2]:
         case [("broadcast", [sizes]), ("broadcast", [data])]:
             return len(sizes) == 8 * count and sum(memoryview(sizes).cast("q")) == len(data)
-        case [("broadcast", _), ("broadcast", [])]:
-            warnings.warn(
-                f"papilio: rank {group.rank} was restarted, and the objects that it broadcast "
-                "before were too large to keep, so its new ones may differ from the other ranks'; "
-                "broadcast a seed or a path instead",
-                stacklevel=1,
-            )
     return False

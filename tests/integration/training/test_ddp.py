@@ -136,13 +136,6 @@ WITH_BUFFERS = (
     MODEL
     + """
 import os, signal, threading
-views = []
-told = threading.Event()
-def on_event(event):
-    if event.kind == "view":
-        views.append([event.rank, event.reason, event.detail])
-        told.set()
-papilio.on_event(on_event)
 
 model = make()
 model.register_buffer("mark", torch.zeros(1 << 18))
@@ -178,7 +171,7 @@ for step in range(40):
     model.mark.fill_(1000 * step + rank)
     longest = max(longest, time.monotonic() - begin)
     losses.append(float(loss.detach()))
-result = [seen, longest, sum(losses[30:]) < sum(losses[:10]), told.wait(30) and views]
+result = [seen, longest, sum(losses[30:]) < sum(losses[:10])]
 """
 )
 
@@ -194,7 +187,7 @@ def test_buffers_outlive_rank_0(delay):
         answers = [ranks[rank].receive(timeout=60) for rank in (1, 2, 3)]
         for answer in answers:
             assert answer["ok"], answer
-            seen, longest, better, views = answer["result"]
+            seen, longest, better = answer["result"]
             assert better
             check_duration(longest, at_most=2.0)
             assert seen == answers[0]["result"][0]  # every buffer, at every step
@@ -204,6 +197,3 @@ def test_buffers_outlive_rank_0(delay):
             roots = [int(mark) % 1000 for mark in marks[1:]]
             assert roots == sorted(roots) and set(roots) == {0, 1}, roots
             assert [int(mark) // 1000 for mark in marks[1:]] == list(range(39))
-            # Said once, not at every step.
-            assert [view[:2] for view in views] == [[0, "dead"]], views
-            assert "rank 1 stands in for rank 0" in views[0][2]

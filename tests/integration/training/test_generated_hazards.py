@@ -20,7 +20,7 @@ NOTICED_BY = {
     "a state belongs to its layout": Program(layout="hsdp", next_layout="tp"),
     "shared batches are compared": Program(layout="tp", next_layout="tp", hazard="misread"),
     "a resume matches by name": Program(edit="order"),
-    "broadcasts are followed": Program(replicas=3, hazard="broadcast", dies_at=5),
+    "a substitute discards its step": Program(replicas=3, hazard="broadcast", dies_at=5),
     "a skipped step counts": Program(skip="dropped", skipped=[7, 8]),
 }
 

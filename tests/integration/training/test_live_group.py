@@ -1,4 +1,4 @@
-"""A substitute for an absent rank never passes silently, and live_group() needs none."""
+"""live_group() has no absent ranks."""
 
 import signal
 
@@ -8,29 +8,6 @@ from cluster import Cluster
 from scripts import PREAMBLE, await_line, results_of
 
 pytestmark = [pytest.mark.timeout(120), pytest.mark.usefixtures("scripts")]
-
-GATHER = """
-parts = [torch.zeros({numel}) for _ in range(n)]
-dist.all_gather(parts, torch.ones({numel}))
-"""
-
-
-def test_a_substituting_gather_warns_once_per_shape():
-    with Cluster(3) as ranks:
-        ranks.run(GATHER.format(numel=7))
-        ranks[1].kill()
-        ranks.run("".join(GATHER.format(numel=numel) for numel in (1, 8, 8, 9)), ranks=[0, 2])
-        await_line(ranks[0], "numel=9")
-        warnings = [line for line in ranks[0].errors if "live_group()" in line]
-        assert len(warnings) == 2 and all("rank 1 is absent" in line for line in warnings)
-
-
-def test_an_option_makes_it_raise():
-    with Cluster(3, substitute="raise") as ranks:
-        ranks.run(GATHER.format(numel=8))
-        ranks[1].kill()
-        for answer in ranks.all("collective", ranks=[0, 2], source=GATHER.format(numel=8)):
-            assert answer["error"] == "PeerFailed" and "live_group()" in answer["text"]
 
 
 @pytest.mark.quick

@@ -59,7 +59,7 @@ SHARE = {share}
 model, optimizer = sharded()
 job = papilio.attach(model, optimizer, local=[optimizer], checkpoint={str(tmp_path)!r}, check=False)
 optimizer.is_fatal = True
-with pytest.raises(papilio.PeerFailed, match="optimizer.step.. would put another rank's data"):
+with pytest.raises(papilio.PeerFailed, match="parameters are now invalid"):
     train(model, optimizer, 0)
 job.save()
 """
@@ -199,11 +199,10 @@ result = gather_uses.discarded_steps(model, optimizer, {names!r})
 """
 
 
-def test_a_substitute_is_followed_into_the_gradients_but_may_be_logged():
-    expected = {"logged": 0, "evaluated": 0, "counted": 0, "reused": 0, "rewards": 1, "views": 1}
-    expected |= {"queued": 1, "gradients": 1, "in_backward": 1}
-    # The first asynchronous gather has returned before the job knows that it substitutes.
-    expected |= {"asynchronous": 1, "functional_logged": 0, "functional": 1}
+def test_a_step_is_discarded_wherever_its_substitute_goes():
+    expected = {"counted": 0, "tolerated": 0, "rewards": 1, "numbers": 1, "objects": 1}
+    expected |= {"in_backward": 1, "asynchronous": 1, "functional": 1, "momentum_keys": 1}
+    expected |= {"partial_sums": 1, "from_absent_root": 1, "from_present_root": 0}
     with Cluster(3) as ranks:
         answers = without_rank_1(ranks, USES.format(names=list(expected)))
         assert results_of(answers) == [expected] * 2
@@ -211,20 +210,14 @@ def test_a_substitute_is_followed_into_the_gradients_but_may_be_logged():
 
 @pytest.mark.nightly
 def test_compiled_code_does_not_hide_a_substitute():
-    expected = {"asynchronous": 1, "compiled_gather": 1, "compiled_loss": 1, "compiled_metric": 0}
     with Cluster(3) as ranks:
-        answers = without_rank_1(ranks, USES.format(names=list(expected)))
-        assert results_of(answers) == [expected] * 2
+        answers = without_rank_1(ranks, USES.format(names=["compiled_gather"]))
+        assert results_of(answers) == [{"compiled_gather": 1}] * 2
 
 
-def test_a_substitute_in_the_parameters_stops_the_job():
-    with Cluster(3) as ranks:
-        for answer in without_rank_1(ranks, USES.format(names=["parameters"])):
-            assert answer["error"] == "PeerFailed" and "into its parameters" in answer["text"]
-
-
-def test_sync_batch_norm_normalizes_the_batches_of_the_present_ranks():
-    source = "import gather_uses\nresult = gather_uses.batch_norm_errors(model, optimizer)"
+@pytest.mark.parametrize("has_job", [True, False])
+def test_sync_batch_norm_normalizes_the_batches_of_the_present_ranks(has_job):
+    source = f"import gather_uses\nresult = gather_uses.norm_errors(model, optimizer, {has_job})"
     with Cluster(3) as ranks:
         for errors in results_of(without_rank_1(ranks, source)):
             assert max(errors) < 1e-12
@@ -236,7 +229,7 @@ host = papilio.host_group()
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 8), process_group=host)
 optimizer = torch.optim.AdamW(model.parameters())
 job = papilio.DiLoCo(model, optimizer, every=100)
-with __import__("pytest").raises(papilio.PeerFailed, match="holds a substitute"):
+with __import__("pytest").raises(papilio.PeerFailed, match="has lacked a rank"):
     for step in job.steps(8):
         features = model(torch.randn(4, 8))
         die_once(rank == 1 and step == 2)
