@@ -69,7 +69,7 @@ class Module(lightning.LightningModule):
         super().__init__()
         linear = (torch.nn.Linear(*size) for size in ((6, width), (width, width), (width, 1)))
         self.net = torch.nn.Sequential(torch.nn.BatchNorm1d(6), *linear)[0 if normalizes else 1 :]
-        self.fault, self.seen = fault, []
+        self.fault, self.seen, self.validations = fault, [], []
 
     def loss(self, name, ids):
         tokens = TOKENS.to(ids.device)[ids]
@@ -83,6 +83,12 @@ class Module(lightning.LightningModule):
 
     def validation_step(self, ids):
         self.loss("held_out", ids)
+
+    def on_validation_end(self):
+        if not self.trainer.sanity_checking and Group.of().is_member:
+            tokens = TOKENS[:12].to(self.device)
+            true = (self.net(tokens.float()) - tokens[:, :1]).square().mean()
+            self.validations.append([self.trainer.callback_metrics["held_out"].item(), true.item()])
 
     def predict_step(self, ids):
         return ids
@@ -115,6 +121,7 @@ def with_lightning(folder, fault=None, callback="new", resume=None, device="cpu"
     trainer.fit(module, DataLoader(range(144), 2, True), DataLoader(range(12), 2), ckpt_path=resume)
     result = {"step": trainer.global_step, "lr": trainer.optimizers[0].param_groups[0]["lr"]}
     predicted = torch.cat(trainer.predict(module, DataLoader(range(50), 4))).tolist()
+    result["validations"] = module.validations
     return result | {"weights": weights(module), "seen": module.seen, "predicted": predicted}
 
 

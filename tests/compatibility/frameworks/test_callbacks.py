@@ -92,6 +92,8 @@ def test_the_training_ends_with_the_data(plain, fault, tmp_path):
         assert result["step"] == results[0]["step"] > 60  # the others have made up for rank 0
         assert (result["lr"], result["weights"]) == (expected[0]["lr"], results[0]["weights"])
     assert {row for result in results for row in result["predicted"]} == set(range(50))
+    for reported, true in (pair for result in results for pair in result.get("validations", ())):
+        assert reported == pytest.approx(true, rel=1e-5)
     steps = samples_by_step(results)
     last_epoch = [
         one for step in sorted(steps)[-18 if fault == "death" else -12 :] for one in steps[step]
@@ -105,10 +107,9 @@ def test_the_training_ends_with_the_data(plain, fault, tmp_path):
         assert (resumed["step"], resumed["lr"]) == (step + 12, expected[0]["lr"])
 
 
-def test_lightning_keeps_its_shares_of_data_that_the_job_cannot_deal(tmp_path):
-    results = run("lightning", tmp_path, "restart", limit_train_batches=20)
-    assert all((one["step"], one["weights"]) == (50, results[0]["weights"]) for one in results)
-    assert results[0]["seen"][-1][0] == 49
+def test_lightning_refuses_data_that_the_job_cannot_deal(tmp_path):
+    with pytest.raises(AssertionError, match="cannot deal the data with limit_train_batches"):
+        run("lightning", tmp_path, limit_train_batches=20)
 
 
 @pytest.mark.parametrize("fault", [None, "restart"])
