@@ -331,6 +331,19 @@ def before_pickling(check: Callable[[], None]) -> None:
     )
 
 
+def before_loader_batch(check: Callable[[Any, int], None]) -> None:
+    """Calls ``check(sampler, earlier batches)`` before any DataLoader returns a batch or ends."""
+    iterator: Any = torch.utils.data.dataloader._BaseDataLoaderIter
+    fetch = iterator.__next__
+
+    @functools.wraps(fetch)
+    def checked(self: Any) -> Any:
+        check(self._index_sampler, self._num_yielded)
+        return fetch(self)
+
+    iterator.__next__ = checked
+
+
 def _after_import(name: str, patch: Callable[[Any], None]) -> None:
     """Importing the module now would take seconds, and torch may not have finished its own."""
     if name in sys.modules:

@@ -15,7 +15,7 @@ from papilio._backend.group.group import Credentials, Group
 from papilio._backend.group.view import View
 from papilio._backend.runtime import _gpus
 from papilio._backend.runtime._status import EXIT_REFUSED
-from papilio._internet import arrival, rates
+from papilio._internet import arrival, empty_slots, rates
 from papilio._internet.directory import Directory
 from papilio._internet.entrance import Entrance, Refused, RefusedForGood
 from papilio._internet.greeting import Greeting
@@ -45,6 +45,7 @@ def prepare_torch() -> None:
     _torch_compat.use_private_store()
     _torch_compat.choose_group_stores(_require_supported)
     _torch_compat.before_pickling(_require_consent)
+    _torch_compat.before_loader_batch(_require_all_data)
     # NCCL serves only this host here, and would open unauthenticated ports on a public address.
     # Papilio's own choice of an interface still follows what the user has set.
     os.environ.setdefault("_PAPILIO_NCCL_SOCKET_IFNAME", os.environ.get("NCCL_SOCKET_IFNAME", ""))
@@ -75,6 +76,11 @@ def _require_consent() -> None:
             "would let any member run code on this host. Send tensors, pass weights_only=True "
             "where torch offers it, or ask the job's owner to start the job with --allow-pickle"
         )
+
+
+def _require_all_data(sampler: Any, fetched: int) -> None:
+    if _world is not None:
+        empty_slots.check_batch(_world, sampler, fetched)
 
 
 def begin_group(options: Any, settings: Any, create: Callable[[], Any]) -> Any:

@@ -28,7 +28,7 @@ def length_or_none(thing: Any) -> int | None:
         return None
 
 
-def _split_of(sampler: Any) -> tuple[str, int] | None:
+def split_of(sampler: Any) -> tuple[str, int] | None:
     """The attribute that holds the sampler's rank, and the number of ranks."""
     attributes = vars(sampler)
     name = next((name for name in _RANK_NAMES if type(attributes.get(name)) is int), None)
@@ -42,7 +42,7 @@ class _Interleaved:
     """Takes a block from each rank's copy of a sampler in turn, as the ranks take their batches."""
 
     def __init__(self, sampler: Any, epoch: int | None, block: int) -> None:
-        name, size = _split_of(sampler) or ("rank", 1)
+        name, size = split_of(sampler) or ("rank", 1)
         self._block = block
         self._copies = []
         for rank in range(size):
@@ -111,7 +111,7 @@ def for_all_ranks(sampler: Any, epoch: int | None, block: int, interleaves: bool
     if not hasattr(sampler, "__dict__"):
         return sampler
     is_distributed = isinstance(sampler, data.DistributedSampler)
-    is_split = interleaves and _split_of(sampler) is not None
+    is_split = interleaves and split_of(sampler) is not None
     if is_split and not (is_distributed and _covers_dataset_once(sampler)):
         return _Interleaved(sampler, epoch, block)
     has_generator = getattr(sampler, "generator", None) is not None
