@@ -5,6 +5,7 @@ import pathlib
 from collections.abc import Callable, Generator, Iterator
 from typing import Any, NoReturn, cast
 
+from papilio._diloco.model.saved_state import SavedState
 from papilio._diloco.rounds.batch_group import BatchGroup, open_batch_group
 from papilio._diloco.rounds.dealer import ShardDealer, UnitDealer, batch_size_of, open_dealer
 from papilio._diloco.rounds.member import Member
@@ -14,6 +15,7 @@ from papilio._diloco.rules.meeting_rules import Outcome, Waits
 from papilio._job.checkpoints.held_schedule import without_steps
 from papilio._job.data.order import Order
 from papilio._job.place import Place
+from papilio._state import rng
 
 
 class _Stopped(Exception):
@@ -22,7 +24,7 @@ class _Stopped(Exception):
 
 class DiLoCoLoops:
     def __init__(self, training: DiLoCoTraining, member: Member, samples: int) -> None:
-        self.should_stop: Callable[[], bool] = lambda: False  # a framework's, before each step
+        self.should_stop: Callable[[], bool] | None = None  # a framework's, before each step
         self.was_stopped = False  # the latest job.batches()
         self._training = training
         self._job = training.job
@@ -39,6 +41,9 @@ class DiLoCoLoops:
         self._same: BatchGroup | None = None  # of the latest job.batches()
         self._finished = False  # since the last step
         self._of_batch = 0  # the samples of the current batch that are in _dealt
+        self._is_late = not training.membership.was_member
+        self._entered: set[str] = set()  # the loops whose body this process has run
+        self._order: Order | None = None  # of the latest job.batches()
         training.before_update = self._begin_own_loop
         self._loop.skips.on_step = self._on_skipped_step
 
@@ -165,6 +170,8 @@ class DiLoCoLoops:
             self._member.handoff.close_loop(finishes=True)
 
     def save(self) -> pathlib.Path | None:
+        if self._replica.settled and self._member.handoff.replays:  # the others are not here
+            return None
         if self._replica.settled or self._job.settings.checkpoint is None:
             return self._loop.save()
         self._member.handoff.want_save(True)
@@ -215,6 +222,45 @@ class DiLoCoLoops:
                 self._training.update_hooks()
             yield
 
+    def _enter_body(self) -> bool:
+        """Returns whether this process has not run the body of the current loop before."""
+        loop = Place.parse(self._loop.place).loop
+        is_first = loop not in self._entered
+        self._entered.add(loop)
+        return is_first
+
+    @contextlib.contextmanager
+    def _without_effect(self) -> Iterator[None]:
+        """Runs the body of a loop that had no work left, like a replay. The script may need the
+        variables that it sets. The ranks that share their steps all lack work, or none does."""
+        state, handoff = SavedState(self._replica, []), self._member.handoff
+        handoff.set_replaying(True)
+        self._loop.counts = False
+        try:
+            with without_steps(self._replica):
+                yield
+        finally:
+            handoff.set_replaying(False)
+            self._loop.counts = True
+            self._loop.attempted = False
+            state.restore()
+            for optimizer in self._replica.optimizers:
+                optimizer.zero_grad()
+
+    def _lend_placeholders(self, order: Order) -> Iterator[Any]:
+        self._job.order = order
+        try:
+            order.follow(joined=False)
+            source = order.source if order.reader is None else order.reader
+            with self._without_effect():
+                for _ in range(order.accumulate):
+                    with rng.Sandbox(0).active():  # the ranks in same= need equal batches
+                        batch = source.placeholder()
+                    yield from self._loop.lend(batch, 0, lambda: None, counts=False)
+        finally:
+            order.close()
+            self._job.order = None
+
     def values(self) -> NoReturn:
         raise AttributeError(
             "papilio: DiLoCo has no job.values, because its members are at different steps; let "
@@ -232,6 +278,7 @@ class DiLoCoLoops:
                 return self._finish(self._loop.place)
             self._begin_loop()
             while replica.step < total and self._loop.in_place:
+                self._enter_body()
                 yield replica.step
                 replica.step += 1
                 if self._loop.attempted and replica.step < total:
@@ -241,6 +288,9 @@ class DiLoCoLoops:
             self._settle(stops=True)
             if replica.step < total and not self._loop.is_shared:
                 self._loop.refuse()
+            if self._enter_body() and self._is_late and total:
+                with self._without_effect():
+                    yield max(0, min(replica.step, total) - 1)
             self._finish(self._loop.place)
 
     def epochs(self, total: int) -> Iterator[int]:
@@ -269,10 +319,13 @@ class DiLoCoLoops:
                 yield from self._loop.batches(loader, accumulate, self._deal, repeatable=False)
             except _Stopped:
                 self.was_stopped = True
+            if self._order and not self.should_stop and self._enter_body():
+                yield from self._lend_placeholders(self._order)
             if outermost:
                 self._finish(self._loop.place)
 
     def _deal(self, order: Order) -> Iterator[Any]:
+        self._order = order
         self._training.gradients.watch(self._replica.weights.parameters)
         try:
             self._begin_loop()
@@ -299,7 +352,7 @@ class DiLoCoLoops:
         """A step that the script accumulates by itself ends first."""
         if self._replica.settled:
             return False
-        stops = self.should_stop() or self._member.handoff.closes
+        stops = (self.should_stop and self.should_stop()) or self._member.handoff.closes
         return self._member.host.any(stops and not (self._dealt and has_data))
 
     def _finish_audits(self, dealer: UnitDealer | ShardDealer) -> Iterator[Any]:
@@ -320,6 +373,7 @@ class DiLoCoLoops:
     def _lend_batches(
         self, dealer: UnitDealer | ShardDealer, order: Order, counts: bool
     ) -> Iterator[Any]:
+        self._enter_body()
         for number, (batch, samples) in enumerate(dealer.batches(), 1):
             self._training.is_updating = False
             if self._same:

@@ -11,12 +11,12 @@ import torch
 from papilio._diloco.model import moments, repeatable
 from papilio._diloco.model.coding import Coding
 from papilio._diloco.model.repeatable import Rates
+from papilio._diloco.model.saved_state import SavedState
 from papilio._diloco.rounds.host import Host, ShardedHost
 from papilio._diloco.rounds.training import DiLoCoTraining
 from papilio._job.checkpoints.held_schedule import without_steps
 from papilio._miners.replay import spool, stored_weights, verdict
 from papilio._miners.replay.replay_data import ShardData, UnitData
-from papilio._miners.replay.saved_state import SavedState
 from papilio._miners.replay.sketches import Sketches
 from papilio._miners.replay.stored_weights import Term
 from papilio._miners.rules.recipe import Recipe

@@ -12,6 +12,7 @@ import torch
 
 from papilio._diloco.model.coding import Coding
 from papilio._diloco.model.repeatable import Rates
+from papilio._diloco.model.saved_state import SavedState
 from papilio._diloco.rounds.handoff import Handoff
 from papilio._diloco.rounds.host import Host, ShardedHost
 from papilio._diloco.rounds.training import DiLoCoTraining
@@ -19,7 +20,6 @@ from papilio._miners.replay import verdict
 from papilio._miners.replay.replay import Batches, Data, Interrupted, Replay, Result, Task
 from papilio._miners.replay.replay_data import Layout, ShardData, UnitData
 from papilio._miners.replay.replayable import generator_id, least_batch
-from papilio._miners.replay.saved_state import SavedState
 from papilio._miners.replay.spool import Stored
 from papilio._miners.replay.stored_weights import Term
 from papilio._miners.replay.verdict import LOWEST_MARK, Comparison, OwnRuns

@@ -1,4 +1,4 @@
-"""Sets a validator's own training aside while its model replays the work of a miner."""
+"""Sets a member's training aside while the script runs steps that must leave no trace."""
 
 from typing import Any
 
