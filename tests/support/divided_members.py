@@ -167,6 +167,34 @@ def resumed(folder, total):
     return listed(job.outer_state_dict())
 
 
+def stages_with_one_seed(is_tied, **options):
+    """Returns the stage's matrix after three rounds, or the refusal. The gradients of its two
+    stages are equal in the first step, and the script ties the matrices by summing them."""
+    mesh = papilio.host_mesh()
+    torch.manual_seed(0)
+    layers = nn.Linear(WIDTH, WIDTH + 1), nn.Linear(WIDTH + 1, WIDTH, bias=False)
+    model = Residual(*layers)
+    nn.init.zeros_(layers[1].weight)
+    run = pipeline(model, mesh)
+    optimizer = sgd(model)
+    job = papilio.DiLoCo(model, optimizer, every=3, overlap=False, **options)
+    try:
+        for step in job.steps(9):
+            run(*batch(step, dist.get_rank() // 2))
+            if is_tied:
+                dist.all_reduce(layers[0].weight.grad, group=mesh.get_group())
+            optimizer.step()
+            optimizer.zero_grad()
+    except ValueError as error:
+        return str(error)
+    return layers[0].weight.tolist()
+
+
+class Residual(nn.Sequential):
+    def forward(self, x):
+        return x + super().forward(x)
+
+
 class Shift(nn.Module):
     def __init__(self, factor):
         super().__init__()

@@ -10,6 +10,7 @@ from papilio._diloco.model.host_checks import HostChecks
 from papilio._diloco.model.newcomers import SecondMomentPrior
 from papilio._diloco.model.repeatable import Repeatable
 from papilio._diloco.model.replica import OuterReplica
+from papilio._diloco.model.ties import TieWatch
 from papilio._diloco.records import Rule
 from papilio._diloco.rounds.catch_up import CatchUp
 from papilio._diloco.rounds.deadly_data import DeadlyData
@@ -89,6 +90,10 @@ class DiLoCoTraining:
                 links, replica, self.means.coding, job.settings.wait
             )
         self._host_checks = HostChecks(job.membership, replica)
+        self._ties: TieWatch | None = None
+        keeps_ties = rule.codec == "raw" and not rule.orthogonalize
+        if replica.tensors and replica.tensors.is_staged and not keeps_ties:
+            self._ties = TieWatch(replica.model, replica.tensors)
         self.bad_steps = BadSteps(job.membership, replica, self.loop.skips)
         self._hooks = StepHooks(replica.optimizers, self._before_update)
         self.prior = SecondMomentPrior(replica.optimizers, self._needs_prior)
@@ -177,6 +182,8 @@ class DiLoCoTraining:
         if not self.job.group.is_shut_down:
             self.prepare()
             self.before_update()
+            if self._ties and optimizer is self.replica.optimizers[0]:
+                self._ties.before_update()
         is_last = optimizer is self.replica.optimizers[-1]
         self.loop.on_update(is_last)
         self.is_updating |= is_last

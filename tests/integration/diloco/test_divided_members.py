@@ -8,6 +8,7 @@ from diloco_scripts import expected_by_default
 from divided_members import (
     SAMPLES,
     STEPS,
+    WIDTH,
     hosts,
     listed,
     mean_of_trainings,
@@ -63,6 +64,21 @@ def test_checkpoints_pass_between_staged_and_plain_members(tmp_path):
     for state in results:
         assert state.keys() == listed(model.state_dict()).keys()
         require_close(state, model.state_dict())
+
+
+def test_a_matrix_that_is_tied_across_stages_is_refused():
+    with hosts(2) as ranks:
+        for said in ranks.run(script("stages_with_one_seed(is_tied=True)")):
+            assert "stage0.0.weight on rank 0 and stage1.0.weight on rank 1 are tied" in said
+            assert "codec='raw'" in said
+
+
+@pytest.mark.parametrize("is_tied", [False, pytest.param(True, marks=pytest.mark.nightly)])
+def test_stages_may_share_a_seed_and_the_raw_codec_keeps_a_tie(is_tied):
+    codec = "raw" if is_tied else "int4"
+    with hosts(2, 2) if is_tied else hosts(2) as ranks:
+        first, second, *_ = ranks.run(script(f"stages_with_one_seed({is_tied}, codec={codec!r})"))
+    assert len(first) == len(second) == WIDTH + 1 and (first == second) == is_tied
 
 
 def test_a_pipeline_that_loses_a_rank_restarts_and_returns():
