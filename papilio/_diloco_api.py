@@ -288,6 +288,8 @@ class DiLoCo(Attachment):
             self._page = open_page(training, home, history)
             self._is_home = True
             _watch_shutdown()
+            if link and job.checkpoints:
+                self._loops.delay_interrupts()
 
     @property
     def step(self) -> int:
@@ -383,6 +385,7 @@ class DiLoCo(Attachment):
                 "this rank leaves without job.finish(), so its model is NOT the job's, and its "
                 "last steps do not count"
             )
+        self._loops.close()
         self._exit()
         _snapshot.sections.pop("rounds", None)
         self._member.close()

@@ -8,6 +8,7 @@ from typing import Any, NoReturn, cast
 from papilio._diloco.model.saved_state import SavedState
 from papilio._diloco.rounds.batch_group import BatchGroup, open_batch_group
 from papilio._diloco.rounds.dealer import ShardDealer, UnitDealer, batch_size_of, open_dealer
+from papilio._diloco.rounds.interrupts import DelayedInterrupt
 from papilio._diloco.rounds.member import Member
 from papilio._diloco.rounds.rounds import AHEAD
 from papilio._diloco.rounds.training import DiLoCoTraining
@@ -44,6 +45,7 @@ class DiLoCoLoops:
         self._is_late = not training.membership.was_member
         self._entered: set[str] = set()  # the loops whose body this process has run
         self._order: Order | None = None  # of the latest job.batches()
+        self._interrupt: DelayedInterrupt | None = None
         training.before_update = self._begin_own_loop
         self._loop.skips.on_step = self._on_skipped_step
 
@@ -55,6 +57,19 @@ class DiLoCoLoops:
         if self._loop.skips.is_declared:
             self._dealt = max(0, self._dealt - self._of_batch)
             self._of_batch = 0
+
+    def delay_interrupts(self) -> None:
+        """Call it on all ranks of the member."""
+
+        def is_training() -> bool:
+            is_in_loop = self._loop.running or not self._replica.settled
+            return bool(is_in_loop and self._job.local_steps and self._job.group.is_member)
+
+        self._interrupt = DelayedInterrupt(self._job.termination, is_training)
+
+    def close(self) -> None:
+        if self._interrupt:
+            self._interrupt.close()
 
     def is_finished(self) -> bool:
         return self._finished and not self._loop.running
@@ -120,7 +135,8 @@ class DiLoCoLoops:
             self._job.goodput.discard_step()
         self._job.book_step(self._training.excluded)
         self._training.on_local_step()
-        if self._loop.running and self._member.host.any(self._job.termination.is_requested):
+        may_leave = self._loop.running or self._interrupt
+        if may_leave and self._member.host.any(self._job.termination.is_requested):
             self._terminate()
         self._handle(self._member.after_step())
 
@@ -130,6 +146,9 @@ class DiLoCoLoops:
         saves = job.checkpoints is not None
         has_counted = not job.is_miner and self._member.hand_in(saves) != Outcome.OUTSIDE
         outcome = "its steps have counted" if has_counted else "its last steps do not count"
+        if self._interrupt and self._member.host.any(self._interrupt.is_pending):
+            self._membership.say(f"leaves after step {self._replica.step} (Ctrl-C); {outcome}")
+            self._interrupt.deliver()
         self._membership.say(f"leaves after step {self._replica.step} (SIGTERM); {outcome}")
         job.termination.exit()
 
@@ -145,6 +164,8 @@ class DiLoCoLoops:
         self._job.hangs.on_loop_end()
         self._member.role.finish(loop)
         self._finished = self._loop.in_place = True
+        if self._interrupt and self._interrupt.is_pending:
+            self._interrupt.deliver()
 
     def finish(self) -> None:
         if self._loop.running not in ([], ["epochs"]):

@@ -118,9 +118,7 @@ class Member:
         if resumes and job.checkpoints and job.checkpoints.outdated:
             # Ctrl-C may have left the ranks of a divided model in different collectives.
             if any(job.group.gather(self._replica.is_sharded).validators.values()):
-                return job.membership.say(
-                    "cannot save a sharded model after Ctrl-C; see save_every"
-                )
+                return job.membership.say("cannot save a sharded model within an interrupted step")
             job.membership.say("saves a checkpoint; press Ctrl-C again to skip that")
             if (path := self._training.loop.saver.write(job.position)) and path.exists():
                 job.membership.say(f"has saved {path}")

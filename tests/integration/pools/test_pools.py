@@ -1,11 +1,14 @@
 """Members with unequal machines, files and arguments get the right model, and lose no work."""
 
+import pathlib
 import shutil
 
 import pytest
 import tiers
 from generated_pools import draw_plan, run
 from pools import Pool
+
+from bench.bed.invited import InvitedJob
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -33,6 +36,24 @@ def test_a_member_exits_cleanly_if_ctrl_c_arrives_while_its_thread_starts(moment
         owner.ends()
         assert "after Ctrl-C" in owner.said and owner.saved_steps()
         assert "Traceback" not in owner.said and "cannot join" not in owner.said
+
+
+@pytest.mark.parametrize("loop", tiers.cases(["batches", "own"], ci=["batches"]))
+def test_a_sharded_founder_saves_if_ctrl_c_arrives_within_a_step(loop, tmp_path):
+    script = [pathlib.Path(__file__).with_name("interrupted_member.py"), loop, tmp_path / "saved"]
+    with InvitedJob(None, tmp_path, script, env={"GLOO_SOCKET_IFNAME": "lo"}) as job:
+        job.prints_failures = True
+        first = job.found("-n", 2)
+        assert first.ends() == 130 and "Traceback" not in first.text()
+        assert len(list(tmp_path.glob("saved/*-step-*"))) == 1
+        assert "after Ctrl-C" in first.text() and "cannot save" not in first.text()
+        second = job.found("-n", 2)
+        assert second.ends() == 0
+        expected = sum(2 - 0.5**step for step in range(6))  # the momentum has survived
+        assert (
+            second.reports("end")
+            == [{"kind": "end", "resumes": True, "weight": [[expected] * 2] * 2}] * 2
+        )
 
 
 @pytest.mark.nightly
