@@ -9,6 +9,7 @@ from scripts import *  # noqa: F403 - the scripts use them
 from scripts import results_of
 
 import papilio
+from papilio._diloco.model.newcomers import SecondMomentPrior
 
 HEAD = "from diloco_scripts import *\nrounds = []\n"
 
@@ -68,6 +69,20 @@ def with_restarts(ranks, victims, source):
         ranks.restart(victim)
         ranks[victim].send("collective", source=HEAD + source)
     return results_of([rank.receive() for rank in ranks])
+
+
+def rare_weights_move_by(kind, is_newcomer, shape=(64, 128)):
+    """The second step of rows with a hundredth of the others' gradients, relative to theirs."""
+    weights = torch.nn.Parameter(torch.zeros(shape))
+    optimizer = kind([weights], lr=0.01, weight_decay=0)
+    SecondMomentPrior([optimizer], lambda: is_newcomer)
+    for _ in range(2):
+        before = weights.detach().clone()
+        weights.grad = torch.ones(shape)
+        weights.grad[shape[0] // 2 :] = 0.01
+        optimizer.step()
+    steps = weights.detach() - before
+    return float(steps[-1].mean() / steps[0].mean())
 
 
 def state_of(model):

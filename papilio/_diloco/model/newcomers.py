@@ -10,7 +10,14 @@ from typing import Any
 
 import torch
 
-from papilio._diloco.model.moments import PRIOR_STEPS, SECOND_MOMENTS, moments_of
+from papilio._diloco.model.moments import PRIOR_STEPS, steps_of
+from papilio._diloco.model.second_moments import second_moments
+
+
+def _is_fresh(optimizer: torch.optim.Optimizer) -> bool:
+    if isinstance(optimizer, torch.optim.Adagrad):  # its constructor creates the state
+        return steps_of([optimizer]) == 0
+    return not optimizer.state
 
 
 class SecondMomentPrior:
@@ -31,15 +38,15 @@ class SecondMomentPrior:
     def _before_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         if self.is_suspended:
             self._fresh.clear()
-        elif not optimizer.state and self._has_trained():
+        elif _is_fresh(optimizer) and self._has_trained():
             self._fresh.add(optimizer)
 
     def _after_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        if optimizer not in self._fresh:
+        if optimizer not in self._fresh or _is_fresh(optimizer):
             return
-        found = list(moments_of([optimizer], SECOND_MOMENTS))
-        if found and not any(local.any() for local in found):
+        found = [(moments, moments.mean()) for moments in second_moments(optimizer)]
+        if found and not any(mean for _, mean in found):
             return  # a fused optimizer creates its state even if a GradScaler skips the step
         self._fresh.remove(optimizer)
-        for local in found:
-            local.add_(local.mean(), alpha=PRIOR_STEPS)
+        for moments, mean in found:
+            moments.add(PRIOR_STEPS * mean)

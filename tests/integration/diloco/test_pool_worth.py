@@ -5,7 +5,7 @@ import types
 import pytest
 import torch
 from cluster import Cluster
-from diloco_scripts import HEAD, with_restarts
+from diloco_scripts import HEAD, rare_weights_move_by, with_restarts
 
 import papilio
 from papilio._diloco.model.newcomers import SecondMomentPrior
@@ -68,6 +68,12 @@ def test_the_prior_applies_once_and_outlasts_an_overflow(fused):
         scaler.step(optimizer)
         scaler.update()
     assert optimizer.state[weights]["exp_avg_sq"].tolist() == [5, 2, 2, 2]
+
+
+@pytest.mark.parametrize("name", ["Adafactor", "Adagrad", "Adamax"])
+def test_a_newcomer_hardly_moves_the_weights_with_small_gradients(name):
+    assert rare_weights_move_by(getattr(torch.optim, name), is_newcomer=False) > 0.5
+    assert rare_weights_move_by(getattr(torch.optim, name), is_newcomer=True) < 0.02
 
 
 def train_on_a_single_batch():
