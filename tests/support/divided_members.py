@@ -17,6 +17,7 @@ from torch.utils import data
 import papilio
 
 WIDTH = 8
+HIDDEN = 601  # a codec leaves smaller models exact
 STEPS = 4
 SAMPLES = 37
 PLAIN_MEAN = {"every": 1000, "codec": "raw", "outer_momentum": 0}
@@ -172,7 +173,7 @@ def stages_with_one_seed(is_tied, **options):
     stages are equal in the first step, and the script ties the matrices by summing them."""
     mesh = papilio.host_mesh()
     torch.manual_seed(0)
-    layers = nn.Linear(WIDTH, WIDTH + 1), nn.Linear(WIDTH + 1, WIDTH, bias=False)
+    layers = nn.Linear(WIDTH, HIDDEN), nn.Linear(HIDDEN, WIDTH, bias=False)
     model = Residual(*layers)
     nn.init.zeros_(layers[1].weight)
     run = pipeline(model, mesh)
@@ -275,3 +276,20 @@ def shared_batches(kind):
             optimizer.step()
             optimizer.zero_grad()
     return [sample for samples in seen for sample in samples], job.samples
+
+
+def one_batch_for_two_members(kind):
+    """Returns whether this rank's batch has counted, and the state after the epoch."""
+    model = two_blocks()[0]
+    model.norm = nn.Identity()
+    fully_shard(model, mesh=papilio.host_mesh())
+    optimizer = sgd(model)
+    job = papilio.DiLoCo(model, optimizer, **PLAIN_MEAN)
+    loader = data.DataLoader(data.Subset(Indexed(), [0]) if kind is Indexed else Shards([0]))
+    for _ in job.epochs(1):
+        for _, noise in job.batches(loader):
+            model(noise[:, None].expand(-1, WIDTH)).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            counts = job.counts
+    return counts, job.samples, whole_state(model)

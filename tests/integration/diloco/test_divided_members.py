@@ -6,9 +6,9 @@ import pytest
 import torch
 from diloco_scripts import expected_by_default
 from divided_members import (
+    HIDDEN,
     SAMPLES,
     STEPS,
-    WIDTH,
     hosts,
     listed,
     mean_of_trainings,
@@ -78,7 +78,7 @@ def test_stages_may_share_a_seed_and_the_raw_codec_keeps_a_tie(is_tied):
     codec = "raw" if is_tied else "int4"
     with hosts(2, 2) if is_tied else hosts(2) as ranks:
         first, second, *_ = ranks.run(script(f"stages_with_one_seed({is_tied}, codec={codec!r})"))
-    assert len(first) == len(second) == WIDTH + 1 and (first == second) == is_tied
+    assert len(first) == len(second) == HIDDEN and (first == second) == is_tied
 
 
 def test_a_pipeline_that_loses_a_rank_restarts_and_returns():
@@ -105,6 +105,15 @@ def test_the_ranks_in_same_get_equal_batches_and_each_sample_counts_once(kind):
     indices = [index for seen, _ in results[0::2] for index, _ in seen]
     assert sorted(indices) == list(range(SAMPLES))
     assert {samples for _, samples in results} == {SAMPLES}
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("kind", ["Indexed", "Shards"])
+def test_a_sharded_member_without_a_batch_runs_the_body_once(kind):
+    with hosts(2, 2) as ranks:
+        results = ranks.run(script(f"one_batch_for_two_members({kind})"), timeout=120)
+    assert sorted(counts for counts, *_ in results) == [False, False, False, True]
+    assert all(rest == [1, results[0][2]] for _, *rest in results)
 
 
 def test_models_that_would_be_mixed_up_are_refused():
