@@ -44,6 +44,7 @@ def share_one_batch():
     return counts, state
 
 
+@pytest.mark.nightly
 def test_a_member_without_a_batch_keeps_the_state_of_the_others():
     with Cluster(2, patience=60.0) as ranks:
         assert sorted(ranks.apply(share_one_batch)) == [

@@ -38,7 +38,8 @@ def test_a_member_exits_cleanly_if_ctrl_c_arrives_while_its_thread_starts(moment
         assert "Traceback" not in owner.said and "cannot join" not in owner.said
 
 
-@pytest.mark.parametrize("loop", tiers.cases(["batches", "own"], ci=["batches"]))
+@pytest.mark.nightly
+@pytest.mark.parametrize("loop", ["batches", "own"])
 def test_a_sharded_founder_saves_if_ctrl_c_arrives_within_a_step(loop, tmp_path):
     script = [pathlib.Path(__file__).with_name("interrupted_member.py"), loop, tmp_path / "saved"]
     with InvitedJob(None, tmp_path, script, env={"GLOO_SOCKET_IFNAME": "lo"}) as job:
