@@ -17,6 +17,7 @@ from torch.utils import data
 import papilio
 
 WIDTH = 8
+HIDDEN = 601  # a codec leaves smaller models exact
 STEPS = 4
 SAMPLES = 37
 PLAIN_MEAN = {"every": 1000, "codec": "raw", "outer_momentum": 0}
@@ -167,6 +168,34 @@ def resumed(folder, total):
     return listed(job.outer_state_dict())
 
 
+def stages_with_one_seed(is_tied, **options):
+    """Returns the stage's matrix after three rounds, or the refusal. The gradients of its two
+    stages are equal in the first step, and the script ties the matrices by summing them."""
+    mesh = papilio.host_mesh()
+    torch.manual_seed(0)
+    layers = nn.Linear(WIDTH, HIDDEN), nn.Linear(HIDDEN, WIDTH, bias=False)
+    model = Residual(*layers)
+    nn.init.zeros_(layers[1].weight)
+    run = pipeline(model, mesh)
+    optimizer = sgd(model)
+    job = papilio.DiLoCo(model, optimizer, every=3, overlap=False, **options)
+    try:
+        for step in job.steps(9):
+            run(*batch(step, dist.get_rank() // 2))
+            if is_tied:
+                dist.all_reduce(layers[0].weight.grad, group=mesh.get_group())
+            optimizer.step()
+            optimizer.zero_grad()
+    except ValueError as error:
+        return str(error)
+    return layers[0].weight.tolist()
+
+
+class Residual(nn.Sequential):
+    def forward(self, x):
+        return x + super().forward(x)
+
+
 class Shift(nn.Module):
     def __init__(self, factor):
         super().__init__()
@@ -247,3 +276,20 @@ def shared_batches(kind):
             optimizer.step()
             optimizer.zero_grad()
     return [sample for samples in seen for sample in samples], job.samples
+
+
+def one_batch_for_two_members(kind):
+    """Returns whether this rank's batch has counted, and the state after the epoch."""
+    model = two_blocks()[0]
+    model.norm = nn.Identity()
+    fully_shard(model, mesh=papilio.host_mesh())
+    optimizer = sgd(model)
+    job = papilio.DiLoCo(model, optimizer, **PLAIN_MEAN)
+    loader = data.DataLoader(data.Subset(Indexed(), [0]) if kind is Indexed else Shards([0]))
+    for _ in job.epochs(1):
+        for _, noise in job.batches(loader):
+            model(noise[:, None].expand(-1, WIDTH)).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            counts = job.counts
+    return counts, job.samples, whole_state(model)

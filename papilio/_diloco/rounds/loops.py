@@ -5,8 +5,10 @@ import pathlib
 from collections.abc import Callable, Generator, Iterator
 from typing import Any, NoReturn, cast
 
+from papilio._diloco.model.saved_state import SavedState
 from papilio._diloco.rounds.batch_group import BatchGroup, open_batch_group
 from papilio._diloco.rounds.dealer import ShardDealer, UnitDealer, batch_size_of, open_dealer
+from papilio._diloco.rounds.interrupts import DelayedInterrupt
 from papilio._diloco.rounds.member import Member
 from papilio._diloco.rounds.rounds import AHEAD
 from papilio._diloco.rounds.training import DiLoCoTraining
@@ -14,6 +16,7 @@ from papilio._diloco.rules.meeting_rules import Outcome, Waits
 from papilio._job.checkpoints.held_schedule import without_steps
 from papilio._job.data.order import Order
 from papilio._job.place import Place
+from papilio._state import rng
 
 
 class _Stopped(Exception):
@@ -22,7 +25,7 @@ class _Stopped(Exception):
 
 class DiLoCoLoops:
     def __init__(self, training: DiLoCoTraining, member: Member, samples: int) -> None:
-        self.should_stop: Callable[[], bool] = lambda: False  # a framework's, before each step
+        self.should_stop: Callable[[], bool] | None = None  # a framework's, before each step
         self.was_stopped = False  # the latest job.batches()
         self._training = training
         self._job = training.job
@@ -39,6 +42,10 @@ class DiLoCoLoops:
         self._same: BatchGroup | None = None  # of the latest job.batches()
         self._finished = False  # since the last step
         self._of_batch = 0  # the samples of the current batch that are in _dealt
+        self._is_late = not training.membership.was_member
+        self._entered: set[str] = set()  # the loops whose body this process has run
+        self._order: Order | None = None  # of the latest job.batches()
+        self._interrupt: DelayedInterrupt | None = None
         training.before_update = self._begin_own_loop
         self._loop.skips.on_step = self._on_skipped_step
 
@@ -50,6 +57,19 @@ class DiLoCoLoops:
         if self._loop.skips.is_declared:
             self._dealt = max(0, self._dealt - self._of_batch)
             self._of_batch = 0
+
+    def delay_interrupts(self) -> None:
+        """Call it on all ranks of the member."""
+
+        def is_training() -> bool:
+            is_in_loop = self._loop.running or not self._replica.settled
+            return bool(is_in_loop and self._job.local_steps and self._job.group.is_member)
+
+        self._interrupt = DelayedInterrupt(self._job.termination, is_training)
+
+    def close(self) -> None:
+        if self._interrupt:
+            self._interrupt.close()
 
     def is_finished(self) -> bool:
         return self._finished and not self._loop.running
@@ -115,7 +135,8 @@ class DiLoCoLoops:
             self._job.goodput.discard_step()
         self._job.book_step(self._training.excluded)
         self._training.on_local_step()
-        if self._loop.running and self._member.host.any(self._job.termination.is_requested):
+        may_leave = self._loop.running or self._interrupt
+        if may_leave and self._member.host.any(self._job.termination.is_requested):
             self._terminate()
         self._handle(self._member.after_step())
 
@@ -125,6 +146,9 @@ class DiLoCoLoops:
         saves = job.checkpoints is not None
         has_counted = not job.is_miner and self._member.hand_in(saves) != Outcome.OUTSIDE
         outcome = "its steps have counted" if has_counted else "its last steps do not count"
+        if self._interrupt and self._member.host.any(self._interrupt.is_pending):
+            self._membership.say(f"leaves after step {self._replica.step} (Ctrl-C); {outcome}")
+            self._interrupt.deliver()
         self._membership.say(f"leaves after step {self._replica.step} (SIGTERM); {outcome}")
         job.termination.exit()
 
@@ -140,6 +164,8 @@ class DiLoCoLoops:
         self._job.hangs.on_loop_end()
         self._member.role.finish(loop)
         self._finished = self._loop.in_place = True
+        if self._interrupt and self._interrupt.is_pending:
+            self._interrupt.deliver()
 
     def finish(self) -> None:
         if self._loop.running not in ([], ["epochs"]):
@@ -165,6 +191,8 @@ class DiLoCoLoops:
             self._member.handoff.close_loop(finishes=True)
 
     def save(self) -> pathlib.Path | None:
+        if self._replica.settled and self._member.handoff.replays:  # the others are not here
+            return None
         if self._replica.settled or self._job.settings.checkpoint is None:
             return self._loop.save()
         self._member.handoff.want_save(True)
@@ -215,6 +243,45 @@ class DiLoCoLoops:
                 self._training.update_hooks()
             yield
 
+    def _enter_body(self) -> bool:
+        """Returns whether this process has not run the body of the current loop before."""
+        loop = Place.parse(self._loop.place).loop
+        is_first = loop not in self._entered
+        self._entered.add(loop)
+        return is_first
+
+    @contextlib.contextmanager
+    def _without_effect(self) -> Iterator[None]:
+        """Runs the body of a loop that had no work left, like a replay. The script may need the
+        variables that it sets. The ranks that share their steps all lack work, or none does."""
+        state, handoff = SavedState(self._replica, []), self._member.handoff
+        handoff.set_replaying(True)
+        self._loop.counts = False
+        try:
+            with without_steps(self._replica):
+                yield
+        finally:
+            handoff.set_replaying(False)
+            self._loop.counts = True
+            self._loop.attempted = False
+            state.restore()
+            for optimizer in self._replica.optimizers:
+                optimizer.zero_grad()
+
+    def _lend_placeholders(self, order: Order) -> Iterator[Any]:
+        self._job.order = order
+        try:
+            order.follow(joined=False)
+            source = order.source if order.reader is None else order.reader
+            with self._without_effect():
+                for _ in range(order.accumulate):
+                    with rng.Sandbox(0).active():  # the ranks in same= need equal batches
+                        batch = source.placeholder()
+                    yield from self._loop.lend(batch, 0, lambda: None, counts=False)
+        finally:
+            order.close()
+            self._job.order = None
+
     def values(self) -> NoReturn:
         raise AttributeError(
             "papilio: DiLoCo has no job.values, because its members are at different steps; let "
@@ -232,6 +299,7 @@ class DiLoCoLoops:
                 return self._finish(self._loop.place)
             self._begin_loop()
             while replica.step < total and self._loop.in_place:
+                self._enter_body()
                 yield replica.step
                 replica.step += 1
                 if self._loop.attempted and replica.step < total:
@@ -241,6 +309,9 @@ class DiLoCoLoops:
             self._settle(stops=True)
             if replica.step < total and not self._loop.is_shared:
                 self._loop.refuse()
+            if self._enter_body() and self._is_late and total:
+                with self._without_effect():
+                    yield max(0, min(replica.step, total) - 1)
             self._finish(self._loop.place)
 
     def epochs(self, total: int) -> Iterator[int]:
@@ -269,10 +340,13 @@ class DiLoCoLoops:
                 yield from self._loop.batches(loader, accumulate, self._deal, repeatable=False)
             except _Stopped:
                 self.was_stopped = True
+            if self._order and not self.should_stop and self._enter_body():
+                yield from self._lend_placeholders(self._order)
             if outermost:
                 self._finish(self._loop.place)
 
     def _deal(self, order: Order) -> Iterator[Any]:
+        self._order = order
         self._training.gradients.watch(self._replica.weights.parameters)
         try:
             self._begin_loop()
@@ -299,7 +373,7 @@ class DiLoCoLoops:
         """A step that the script accumulates by itself ends first."""
         if self._replica.settled:
             return False
-        stops = self.should_stop() or self._member.handoff.closes
+        stops = (self.should_stop and self.should_stop()) or self._member.handoff.closes
         return self._member.host.any(stops and not (self._dealt and has_data))
 
     def _finish_audits(self, dealer: UnitDealer | ShardDealer) -> Iterator[Any]:
@@ -320,6 +394,7 @@ class DiLoCoLoops:
     def _lend_batches(
         self, dealer: UnitDealer | ShardDealer, order: Order, counts: bool
     ) -> Iterator[Any]:
+        self._enter_body()
         for number, (batch, samples) in enumerate(dealer.batches(), 1):
             self._training.is_updating = False
             if self._same:

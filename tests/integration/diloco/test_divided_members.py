@@ -6,6 +6,7 @@ import pytest
 import torch
 from diloco_scripts import expected_by_default
 from divided_members import (
+    HIDDEN,
     SAMPLES,
     STEPS,
     hosts,
@@ -65,6 +66,21 @@ def test_checkpoints_pass_between_staged_and_plain_members(tmp_path):
         require_close(state, model.state_dict())
 
 
+def test_a_matrix_that_is_tied_across_stages_is_refused():
+    with hosts(2) as ranks:
+        for said in ranks.run(script("stages_with_one_seed(is_tied=True)")):
+            assert "stage0.0.weight on rank 0 and stage1.0.weight on rank 1 are tied" in said
+            assert "codec='raw'" in said
+
+
+@pytest.mark.parametrize("is_tied", [False, pytest.param(True, marks=pytest.mark.nightly)])
+def test_stages_may_share_a_seed_and_the_raw_codec_keeps_a_tie(is_tied):
+    codec = "raw" if is_tied else "int4"
+    with hosts(2, 2) if is_tied else hosts(2) as ranks:
+        first, second, *_ = ranks.run(script(f"stages_with_one_seed({is_tied}, codec={codec!r})"))
+    assert len(first) == len(second) == HIDDEN and (first == second) == is_tied
+
+
 def test_a_pipeline_that_loses_a_rank_restarts_and_returns():
     source = script("pipeline_that_loses_a_rank()")
     with hosts(1, 1, 1, 1) as ranks:
@@ -89,6 +105,15 @@ def test_the_ranks_in_same_get_equal_batches_and_each_sample_counts_once(kind):
     indices = [index for seen, _ in results[0::2] for index, _ in seen]
     assert sorted(indices) == list(range(SAMPLES))
     assert {samples for _, samples in results} == {SAMPLES}
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("kind", ["Indexed", "Shards"])
+def test_a_sharded_member_without_a_batch_runs_the_body_once(kind):
+    with hosts(2, 2) as ranks:
+        results = ranks.run(script(f"one_batch_for_two_members({kind})"), timeout=120)
+    assert sorted(counts for counts, *_ in results) == [False, False, False, True]
+    assert all(rest == [1, results[0][2]] for _, *rest in results)
 
 
 def test_models_that_would_be_mixed_up_are_refused():
