@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import numbers
 import os
 import pathlib
 import zlib
@@ -14,6 +13,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from papilio import _environment
 from papilio._backend.runtime import _notes
 from papilio._job.definition.definition_rules import MANIFEST, Fields, group_name, optimizer_name
+from papilio._job.definition.rates import numbers_of, text_of
 from papilio._job.settings import Settings
 from papilio._state.replica import Replica
 
@@ -21,21 +21,6 @@ from papilio._state.replica import Replica
 _PROBED_STEPS = (1, 10, 100, 1000, 10_000, 100_000)
 _BLOCK, _BLOCKS = 16 << 10, 64  # bytes and samples of a file
 _SHOWN = 60  # characters of a value
-
-
-def _text(value: Any) -> str | None:
-    """Of numbers only, because switches such as ``fused`` depend on the device. They are rounded,
-    because math libraries differ in the last digits."""
-    items = value if isinstance(value, tuple | list) else [value]
-    items = [one.item() if torch.is_tensor(one) and one.numel() == 1 else one for one in items]
-    if not all(isinstance(one, numbers.Real) and not isinstance(one, bool) for one in items):
-        return None
-    return ", ".join(f"{float(one):.6g}" for one in items) or None
-
-
-def _numbers(values: dict[str, Any], owner: str) -> Fields:
-    texts = {key: _text(one) for key, one in values.items() if not key.startswith(("_", "params"))}
-    return {f"{key} of {owner}": text for key, text in texts.items() if text is not None}
 
 
 def _of_model(model: torch.nn.Module) -> Fields:
@@ -51,24 +36,24 @@ def _of_model(model: torch.nn.Module) -> Fields:
 def _of_optimizer(optimizer: Any, owner: str) -> Fields:
     """A rank may have loaded a checkpoint of its own, whose groups have left their first values."""
     fields = {f"the class of {owner}": type(optimizer).__name__}
-    fields |= _numbers(getattr(optimizer, "defaults", {}), owner)
+    fields |= numbers_of(getattr(optimizer, "defaults", {}), owner)
     for index, group in enumerate(optimizer.param_groups):
         values = {key: group[key] for key in group if key == "initial_lr" or not optimizer.state}
-        fields |= _numbers(values, group_name(index, owner))
+        fields |= numbers_of(values, group_name(index, owner))
     return fields
 
 
 def _of_scheduler(scheduler: LRScheduler, owner: str) -> Fields:
-    fields = _numbers(vars(scheduler), owner) if getattr(scheduler, "last_epoch", 1) <= 0 else {}
+    fields = numbers_of(vars(scheduler), owner) if getattr(scheduler, "last_epoch", 1) <= 0 else {}
     for function in getattr(scheduler, "lr_lambdas", ())[:1]:
         for step in _PROBED_STEPS:
             with contextlib.suppress(Exception):  # it may be undefined there, or need the job
-                fields |= _numbers({f"the factor at step {step}": function(step)}, owner)
+                fields |= numbers_of({f"the factor at step {step}": function(step)}, owner)
     return fields
 
 
 def settings_of(replica: Replica, settings: Settings, with_schedules: bool) -> Fields:
-    fields = _of_model(replica.model) | {"norm_limit": _text(settings.norm_limit)}
+    fields = _of_model(replica.model) | {"norm_limit": text_of(settings.norm_limit)}
     for index, optimizer in enumerate(replica.optimizers):
         fields |= _of_optimizer(optimizer, optimizer_name(index))
     for name, thing in replica.things.items() if with_schedules else ():

@@ -49,6 +49,8 @@ class Position(Record):
     own_states: dict[int, bytes] = dataclasses.field(default_factory=dict)  # in checkpoints only
     convicted: dict[str, str] = dataclasses.field(default_factory=dict)  # reasons, by member id
     definition: dict[str, str] = dataclasses.field(default_factory=dict)  # JSON, by section
+    schedules: dict[str, str] = dataclasses.field(default_factory=dict)  # their first arguments
+    edits: list[str] = dataclasses.field(default_factory=list)  # of the settings, at this resume
     loops: list[str] = dataclasses.field(default_factory=list)  # that this run has begun
     values: dict[str, str] = dataclasses.field(default_factory=dict)  # of job.values, as JSON
 

@@ -11,7 +11,8 @@ from typing import Any
 
 import torch
 
-from papilio._job.definition.definition_rules import Fields, group_name, optimizer_name
+from papilio._job.definition.definition_rules import Fields, Misfit, group_name, optimizer_name
+from papilio._job.definition.rates import SET_LATER
 from papilio._state import companions
 from papilio._state.parts import OptimizerPart, parameters_of
 from papilio._state.replica import Replica
@@ -19,11 +20,8 @@ from papilio._state.replica import Replica
 _WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module)\.")
 _PARAMETER = "parameter "  # begins the names of a definition's fields
 _POSITIONAL = re.compile(r"\.\d+$")  # ends the path of a tensor in a list
-_LISTS = ("params", "param_names")
-
-
-class Misfit(Exception):
-    """Its text continues a sentence that says that the job cannot resume."""
+# Unlike `fused`, these switches of torch's optimizers select another algorithm.
+_SWITCHES = {"amsgrad", "centered", "decoupled_weight_decay", "maximize", "nesterov"}
 
 
 def _plain(name: str) -> str:
@@ -228,12 +226,10 @@ class _MatchedOptimizer:
         lacks_values = any(isinstance(own[key], numbers.Real) for key in own.keys() - stored.keys())
         if lacks_values and former not in (None, self._edits.current.get(field)):
             raise Misfit(f"{self._name} was {former}, whose state does not fit. Restore that")
-        for key in sorted(own.keys() & stored.keys() - {*_LISTS}):
-            if isinstance(own[key], bool | str) and own[key] != stored[key]:
-                self._replica.say_once(
-                    f"{key} of {group_name(number, self._name)} is {own[key]} here, but "
-                    f"{stored[key]} in the checkpoint, whose stored values apply"
-                )
+        for key in sorted(own.keys() & stored.keys() & _SWITCHES):
+            if own[key] != stored[key]:
+                group = group_name(number, self._name)
+                raise Misfit(f"{key} of {group} was {stored[key]}. {SET_LATER}")
 
 
 def _count_groups(state: dict[str, Any]) -> int:

@@ -16,11 +16,12 @@ from papilio._job.checkpoints.lineage import Saved
 from papilio._job.checkpoints.own_states import OwnStates
 from papilio._job.checkpoints.shelf import Shelf
 from papilio._job.definition.definition import Definition
-from papilio._job.definition.definition_rules import Section
-from papilio._job.definition.rates import ScriptRates
+from papilio._job.definition.definition_rules import Misfit, Section
+from papilio._job.definition.rates import SET_LATER, ScriptRates, schedules_of
 from papilio._job.transfer.sync import synchronize
 from papilio._membership.invitations.invitation import job_id
 from papilio._membership.membership import Membership
+from papilio._state.parts import SharedOptimizerPart
 from papilio._state.replica import Replica
 from papilio._state.snapshot import unpack
 
@@ -58,6 +59,7 @@ class Resume:
                 failure = f"was given a single checkpoint; pass the folder {self._folder.parent}"
         except OSError as error:
             failure = f"cannot use the checkpoint folder ({error}); choose another one"
+        position.schedules = schedules_of(self._replica) | position.schedules
         run = next(iter(membership.gather(secrets.randbits(52)).validators.values()))
         position.run = f"{run:013x}"
         invited = self._definition.invited
@@ -117,9 +119,13 @@ class Resume:
             edits = matching.Edits(settings, self._definition.setup[Section.SETTINGS])
             replica.load(received, matching.parts_to_resume(replica, edits), "the checkpoint")
             position.own_states = own_states
+            is_resized = checkpoint_files.manifest_of(path)["ranks"] != self._membership.group.size
+            applied = rates.apply(settings, self._definition.settings_in(before.definition))
+            former = settings | stored.get("schedules", {})
+            self._compare_schedules(former, before.schedules, applied, is_resized)
             if damage := replica.damage():
                 raise ValueError(damage)
-        except matching.Misfit as misfit:
+        except Misfit as misfit:
             return (
                 f"cannot resume from {path}, because {misfit}. To keep only the weights, load them "
                 "yourself and choose another checkpoint folder"
@@ -131,8 +137,9 @@ class Resume:
                 "choose another folder"
             )
         edits.report(replica.say_once)
-        self._definition.adopt_checkpoint(before, rates)
+        self._definition.adopt_checkpoint(before, is_resized)
         position.checkpoints, position.run = checkpoint_folder.number_of(path), before.run
+        position.schedules = before.schedules
         position.lineage, theirs = (saved.lineage, saved.job) if saved else ({}, "")
         position.job = before.job if self._definition.invited else theirs or before.job
         position.last_good = path.name
@@ -140,6 +147,14 @@ class Resume:
         foreign = f", which job {theirs} has written" if theirs not in ("", position.job) else ""
         replica.say_once(f"resumes at step {position.step} from {path}{foreign}")
         return ""
+
+    def _compare_schedules(self, old: dict, new: dict, applied: set[str], is_resized: bool) -> None:
+        """An unchanged script may derive a schedule's length from the number of ranks."""
+        for name in new:
+            if old.get(name, new[name]) != new[name] and name.split()[0] not in applied:
+                if not is_resized:
+                    raise Misfit(f"{name} was {old[name]}, and is now {new[name]}. {SET_LATER}")
+                self._replica.say_once(f"{name} stays {old[name]} with this number of ranks")
 
     def _renumber(self, own_states: dict[int, bytes], path: pathlib.Path) -> dict[int, bytes]:
         """With another number of replicas, a rank's number may stand for another position."""
@@ -157,7 +172,11 @@ class Resume:
     def _restore_own_states(self) -> None:
         membership, replica = self._membership, self._replica
         own_states, self._position.own_states = self._position.own_states, {}
+        parts = replica.parts().values()  # the state of an optimizer in `local` has old numbers
+        shared = {one: one.state_dict() for one in parts if isinstance(one, SharedOptimizerPart)}
         self._own_states.fill(own_states)
+        for part, state in shared.items():
+            part.load_state_dict(state)
         ranks = set(range(membership.group.size))
         if membership.links and membership.links.invited:
             ranks &= {*own_states, *membership.members}
@@ -251,6 +270,7 @@ class Resume:
                 f"papilio: {', '.join(late)} could not be resumed; create it before attach() "
                 "or DiLoCo()"
             )
+        self._position.schedules = schedules_of(self._replica) | self._position.schedules
         if self._resumed and before_step:
             counts = self._membership.gather(len(late)).validators
             if self._membership.joined and any(counts.values()):

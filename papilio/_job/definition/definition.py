@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import re
 import zlib
 from collections.abc import Callable, Iterable
 from typing import NoReturn
@@ -18,13 +17,11 @@ from papilio._job.definition.definition_rules import (
     Section,
     Sections,
 )
-from papilio._job.definition.rates import ScriptRates
 from papilio._membership.links import mail
 from papilio._membership.membership import Membership
 from papilio._state.records import Position
 
 _AT_POSITION = "position "  # begins the name of a section that differs from the first position's
-_ARGUMENT = re.compile(r"\w+ of ")  # begins the name of a number of an optimizer or a scheduler
 _LISTED = 3  # differences in a message
 _LONGEST_REASON = 300  # bytes
 _LARGEST = 64 << 20  # bytes
@@ -213,19 +210,13 @@ class Definition:
         """Takes the definition in a checkpoint's position."""
         return json.loads(self._at_own_position(stored).get(Section.SETTINGS.value, "{}"))
 
-    def adopt_checkpoint(self, before: Position, rates: ScriptRates) -> None:
+    def adopt_checkpoint(self, before: Position, is_resized: bool) -> None:
         """The position has been loaded. The owner may change the setup between two runs."""
         position = self._position
         current = _decode(self._at_own_position(before.definition))
-        applied: set[str] = set()
-        # An unchanged script of a cluster may derive its learning rate from the number of ranks.
-        if self.invited:
-            stored = _decode(self._of_job(SETUP)).get(Section.SETTINGS, {})
-            applied = rates.apply(stored, current.get(Section.SETTINGS, {}))
-        settings = current.get(Section.SETTINGS, {})
-        loaded = {name: settings.pop(name) for name in list(settings) if _ARGUMENT.match(name)}
-        kept = {name: text for name, text in loaded.items() if name.split()[0] not in applied}
-        self.mention({Section.SETTINGS: kept}, "the checkpoint, whose stored values apply")
+        found = self.differences(current)
+        edits = (one for one in _distinct(found) if one.section is Section.SETTINGS)
+        position.edits = [one.describe("the checkpoint") for one in edits if not is_resized]
         if self.invited:
             self.mention(current, "the checkpoint")
         data = self._of_job([Section.ORDER, Section.SAMPLES])

@@ -31,6 +31,10 @@ DATA = (Section.ORDER, Section.BATCHES, Section.SAMPLES)
 _FREE_IN_CLUSTERS = (Section.SETTINGS, Section.SAMPLES)
 
 
+class Misfit(Exception):
+    """Its text continues a sentence that says that the job cannot resume."""
+
+
 def optimizer_name(index: int) -> str:
     return f"optimizer {index}" if index else "the optimizer"
 

@@ -1,4 +1,4 @@
-"""Applies a learning rate that the owner has changed since the checkpoint was written.
+"""Applies the optimizer's numbers that the script has changed since the checkpoint was written.
 
 A schedule keeps its progress, and continues as if it had begun with the new rate. The job's
 definition shows whether the script has changed. The optimizer's state cannot show that, because
@@ -7,20 +7,39 @@ schedulers and scripts change it as they train.
 
 import bisect
 import math
+import numbers
 import re
 import warnings
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import torch
-from torch.optim.lr_scheduler import CyclicLR, ReduceLROnPlateau, SequentialLR
+from torch.optim.lr_scheduler import CyclicLR, LRScheduler, ReduceLROnPlateau, SequentialLR
 
-from papilio._job.definition.definition_rules import Fields, group_name, optimizer_name
+from papilio._job.definition.definition_rules import Fields, Misfit, group_name, optimizer_name
 from papilio._state import companions
 from papilio._state.replica import Replica
 
 _RATE = re.compile("lr|rate|eta_|base|peak")  # in the names under which schedulers keep rates
 _ROUNDING = 2e-5  # of the numbers in a definition
+SET_LATER = "Restore that value, and set a new one after you have created the job"
+
+
+def text_of(value: Any) -> str | None:
+    """Of numbers only, because switches such as ``fused`` depend on the device. They are rounded,
+    because math libraries differ in the last digits."""
+    items = value if isinstance(value, tuple | list) else [value]
+    items = [one.item() if torch.is_tensor(one) and one.numel() == 1 else one for one in items]
+    if not all(isinstance(one, numbers.Real) and not isinstance(one, bool) for one in items):
+        return None
+    return ", ".join(f"{float(one):.6g}" for one in items) or None
+
+
+def numbers_of(values: dict[str, Any], owner: str) -> Fields:
+    texts = {
+        key: text_of(one) for key, one in values.items() if not key.startswith(("_", "params"))
+    }
+    return {f"{key} of {owner}": text for key, text in texts.items() if text is not None}
 
 
 class _Slot(NamedTuple):
@@ -53,6 +72,19 @@ def _nested(scheduler: Any, only_active: bool) -> Iterator[Any]:
         yield from _nested(part, only_active)
 
 
+def schedules_of(replica: Replica) -> Fields:
+    """The arguments of the schedulers that have not stepped yet."""
+    fields: Fields = {}
+    for name, thing in replica.things.items():
+        for index, part in enumerate(_nested(thing, only_active=False)):
+            if isinstance(part, LRScheduler) and getattr(part, "last_epoch", 1) <= 0:
+                own = vars(part) | ({} if name in replica.per_rank else {"base_lrs": None})
+                own["milestones"] = sorted(own.get("milestones") or own.get("_milestones", ()))
+                own["phases"] = [phase["end_step"] for phase in own.get("_schedule_phases", ())]
+                fields |= numbers_of(own, f"part {index} of {name}" if index else name)
+    return fields
+
+
 class _GroupRates:
     """The rates of one parameter group. Create it before the checkpoint is loaded."""
 
@@ -63,6 +95,8 @@ class _GroupRates:
         self._index = index
         self._name = group_name(index, self._optimizer_name)
         self._of_script = self._values()
+        group = self._optimizer.param_groups[index]
+        self._arguments = {k: v.clone() if torch.is_tensor(v) else v for k, v in group.items()}
         self._loaded: dict[tuple[int, str], float] = {}
         self._rates: tuple[float, float] | None = None
         self._old_floor = 0.0
@@ -100,11 +134,11 @@ class _GroupRates:
         floors = (getattr(part, "eta_min", 0.0) for part in self._schedulers(only_active=True))
         return max(floors, default=0.0)
 
-    def _declared(self, settings: Fields) -> float | None:
+    def _edit(self, stored: Fields, current: Fields, *keys: str) -> tuple[str, str] | None:
         # The groups of an optimizer that begins with a state, as Adagrad does, are not described.
-        names = (f"initial_lr of {self._name}", f"lr of {self._name}")
-        found = [settings.get(name) for name in (*names, f"lr of {self._optimizer_name}")]
-        return next((float(text) for text in found if text), None)
+        names = [f"{key} of {one}" for one in (self._name, self._optimizer_name) for key in keys]
+        old, new = (next(filter(None, map(one.get, names)), "") for one in (stored, current))
+        return (old, new) if old and new and old != new else None
 
     def _change(self, stored: Fields, current: Fields) -> tuple[float, float] | None:
         """The old and the new rate at the beginning of the schedule."""
@@ -115,10 +149,12 @@ class _GroupRates:
             old = loaded[start]
             new = self._of_script.get(start, old)
             return None if _is_close(old, new) else (old, new)
-        before = self._declared(stored)
-        after = self._declared(current)
-        if before is None or after is None or before == after or (0, "lr") not in loaded:
+        if (
+            not (texts := self._edit(stored, current, "initial_lr", "lr"))
+            or (0, "lr") not in loaded
+        ):
             return None
+        before, after = map(float, texts)
         exact = (rate for rate in self._of_script.values() if _is_close(rate, after))
         if f"lr of {self._name}" in current:
             return loaded.get(start, before), next(exact, after)
@@ -129,6 +165,16 @@ class _GroupRates:
         self._rates = self._change(stored, current)
         self._loaded = self._values()
         self._old_floor = self._floor()
+        for key in sorted(self._arguments.keys() - {"lr", "initial_lr"}):
+            if texts := self._edit(stored, current, key):
+                self._optimizer.param_groups[self._index][key] = self._arguments[key]
+                self._report(key, *texts)
+
+    def _report(self, name: str, old: str, new: str) -> None:
+        self._replica.say_once(
+            f"the script has changed {name} from {old} to {new}, which applies from "
+            f"step {self._replica.position.step}"
+        )
 
     def apply(self) -> set[str]:
         """Returns the names of the values that follow the script now."""
@@ -137,12 +183,7 @@ class _GroupRates:
         old, new = self._rates
         slots = self._slots()
         if not old and self._schedulers():
-            self._replica.say_once(
-                f"the new learning rate of {self._name} does NOT apply, because a schedule that "
-                "began at 0 cannot be scaled; set its rates after you have created the job"
-            )
-            self._rates = None
-            return set()
+            raise Misfit(f"the schedule of {self._name} began at a rate of 0. {SET_LATER}")
         applied = {"lr", "initial_lr"}
         for place, value in self._of_script.items():
             # Other rates, such as a peak or a minimum, may derive from the changed one.
@@ -151,10 +192,7 @@ class _GroupRates:
                 applied.add(place[1])
         if (0, "initial_lr") in slots:
             slots[0, "initial_lr"].set(new)
-        self._replica.say_once(
-            f"the script has changed the learning rate from {old:g} to {new:g}, which applies from "
-            f"step {self._replica.position.step}"
-        )
+        self._report("the learning rate", f"{old:g}", f"{new:g}")
         return applied
 
     def continue_schedule(self) -> None:
