@@ -45,6 +45,8 @@ class Values(MutableMapping):
         if self._joins != self._job.joins:  # it has made them outside the job
             self._joins = self._job.joins
             self._changes = {}
+        if self._job.membership.links:  # a look costs nothing there, and only members hold it
+            self._changes = self._changes_of_lost_member() | self._changes
         return bool(self._changes)
 
     def _current(self) -> dict[str, str]:
@@ -84,7 +86,8 @@ class Values(MutableMapping):
 
     def exchange(self) -> None:
         """A collective. The lowest rank prevails, and a miner's changes do not count."""
-        own = json.dumps(self._changes if self.has_changes else {}).encode()
+        self._current()  # so that a checkpoint has the changes of a lost member
+        own = json.dumps(self._changes).encode()
         texts = self._job.group.gather_bytes(own, limit=0).validators
         if self._job.joined:
             position = self._job.position

@@ -27,6 +27,7 @@ _REPORT = 10.0  # between log lines
 _MINERS = 9.0  # for which a missing link to a miner delays a request
 _STORE = 2.0  # between looks at the store, and the longest wait for one
 _FAREWELL = 0.5  # that the exit waits for its last messages
+_VALUES = 2.0  # that a change of job.values waits for the validators' replies
 _LONGEST_REASON = 500  # characters
 
 _fetched: dict[tuple[str, str], View] = {}  # views, by this process's record and their place
@@ -80,6 +81,7 @@ class LinkDiscovery:
         self._party: list[int] = []  # of this process
         self._parties: dict[int, list[int]] = {}
         self._advances: collections.Counter = collections.Counter()  # by rank
+        self._values: tuple[dict | None, dict] = (None, {})  # the latest proposal of any validator
         self._attached = False
         self._next_beat = self._next_report = self._next_look = self._asked_at = 0.0
         fetched = _fetched.pop((contacts.record, contacts.place), None)
@@ -89,6 +91,7 @@ class LinkDiscovery:
         contacts.serve("beat", self._on_beat)
         contacts.serve("status", self._on_status)
         contacts.serve("start", self._on_start_wanted)
+        contacts.serve("values", self._on_values)
 
     # As a member.
 
@@ -156,10 +159,22 @@ class LinkDiscovery:
         self.backups.put("own", state)
 
     def propose_values(self, base: dict, changes: dict) -> None:
-        """No place outlives a member here, so its changes count only from the next step on."""
+        contacts = self.contacts
+        if contacts.trusts(contacts.record):
+            self._values = (base, dict(changes))
+            head = {"base": base, "changes": changes}
+            contacts.call_all(contacts.nearest(), "values", head, _VALUES)
+
+    def _on_values(self, sender: str, head: dict, data: bytes) -> None:
+        if self.contacts.members().get(head["rank"]) != sender or not self.contacts.trusts(sender):
+            raise PermissionError("only a validator that is a member may change job.values")
+        changes = dict(head["changes"])
+        if not all(text is None or isinstance(text, str) for text in changes.values()):
+            raise ValueError("a change of job.values is malformed")
+        self._values = (head["base"], changes)
 
     def proposed_values(self) -> tuple[dict | None, dict]:
-        return None, {}
+        return self._values
 
     def publish_finished(self, members: list[int]) -> None:
         contacts = self.contacts
@@ -256,6 +271,7 @@ class LinkDiscovery:
 
     def ask(self, party: list[int]) -> None:
         self._party = party
+        self._values = (None, {})  # this process may have missed a later proposal
         self._own_request.make(self.contacts.view)
         self._asked_at = time.monotonic()
         self._next_beat, self._next_report = 0.0, time.monotonic() + _REPORT

@@ -136,6 +136,32 @@ def test_a_new_leader_knows_the_best_loss(death, tmp_path):
         assert ranks.apply(keep_the_best, str(tmp_path), None) == [[[], {"best": 1.0}]]
 
 
+def test_a_new_leader_knows_the_best_loss_over_links(tmp_path):
+    with Cluster(3, transport="tls", patience=5.0) as ranks:
+        assert survive(ranks, 0, keep_the_best, str(tmp_path), 6) == [[[], {"best": 1.0}]] * 2
+
+
+def note_and_die(folder):
+    model, optimizer = new_training()
+    job = papilio.attach(model, optimizer, checkpoint=folder)
+    for _ in job.steps(4):
+        train_on(model, optimizer)
+        if job.step == 2 and dist.get_rank() == 0:
+            job.values["best"] = 1.0
+        die(0, job.step == 2)
+
+
+def stored_values(folder):
+    return dict(papilio.attach(*new_training(), checkpoint=folder).values)
+
+
+def test_a_checkpoint_has_a_lost_member_s_values_that_nobody_has_read(tmp_path):
+    with Cluster(3, patience=5.0) as ranks:
+        survive(ranks, 0, note_and_die, str(tmp_path))
+    with Cluster(1) as ranks:
+        assert ranks.apply(stored_values, str(tmp_path)) == [{"best": 1.0}]
+
+
 def test_the_stored_sample_has_its_values(tmp_path):
     folder = shutil.copytree(TESTS / "released/checkpoints/format-6", tmp_path / "saved")
     with Cluster(1) as ranks:
