@@ -56,6 +56,7 @@ class Membership:
         self._barred: dict[str, str] = {}  # the reasons, by the members' ids
         self.awaits_pardon: Callable[[str], bool] = lambda member: False  # any thread calls it
         self.on_leading: Callable[[], None] = lambda: None  # leader() has named this rank
+        self.on_admitted: Callable[[], None] = lambda: None  # this rank has got the job's state
         self.named_leader = 0  # by leader(); it can change before the members do
         self.returned: list[int] = []  # the members that have missed steps
         self.was_member: bool = not group.is_alone

@@ -47,6 +47,7 @@ class Position(Record):
     writers: list[int] = dataclasses.field(default_factory=list)  # the first ranks of its replicas
     reviewed_step: int = 0  # at which the members last asked them
     own_states: dict[int, bytes] = dataclasses.field(default_factory=dict)  # in checkpoints only
+    steps_of: dict[int, int] = dataclasses.field(default_factory=dict)  # see own_states.py
     convicted: dict[str, str] = dataclasses.field(default_factory=dict)  # reasons, by member id
     definition: dict[str, str] = dataclasses.field(default_factory=dict)  # JSON, by section
     schedules: dict[str, str] = dataclasses.field(default_factory=dict)  # their first arguments

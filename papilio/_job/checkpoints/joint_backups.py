@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from papilio._membership.links.backups import LARGEST, LARGEST_OF_MINER
 
+EMPTY = b"[[], []]\n"  # a backup without a state
 _RECENT = 3  # steps
 _INTERVAL = 32  # steps between the two older states, for a backup that lags further behind
 _first_runs = itertools.count(1)  # a process may attach several jobs in turn
@@ -72,17 +73,10 @@ def of_common_steps(backups: dict[int, bytes]) -> dict[int, bytes]:
 
 
 class JointBackups:
-    def __init__(
-        self,
-        ranks: list[int],
-        gather: Callable[[list], list],
-        say: Callable[[str], None],
-        is_miner: bool,
-    ) -> None:
+    def __init__(self, ranks: list[int], gather: Callable[[list], list], is_miner: bool) -> None:
         """``gather`` is a collective of the replica's ranks that also works outside the job."""
         self._ranks = ranks
         self._gather = gather
-        self._say = say
         self._room = LARGEST_OF_MINER if is_miner else LARGEST  # for more than one state
         self._run = next(_first_runs)
         self._states: dict[_Tag, bytes] = {}  # the oldest one first
@@ -103,7 +97,7 @@ class JointBackups:
             len(backup := _encode(self._ranks, self._states)) > self._room and len(self._states) > 1
         ):
             del self._states[next(iter(self._states))]
-        return backup if len(backup) <= LARGEST else b""
+        return backup if len(backup) <= LARGEST else EMPTY
 
     def choose(self, states: dict[_Tag, bytes]) -> bytes | None:
         """A collective of the restarted ranks. Returns this rank's state, or None on all ranks."""
@@ -114,9 +108,4 @@ class JointBackups:
             if all(tag in offer for offer in offers):
                 self._states = {tag: states[tag]}  # the next fault may precede a newer backup
                 return states[tag]
-        if any(offers):
-            self._say(
-                "the ranks of this replica have no backups of the same step, so all of them start "
-                "their per-rank state anew, and may repeat data"
-            )
         return None

@@ -10,7 +10,9 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
-from papilio._errors import CheckpointError
+from papilio import _environment
+from papilio._backend.runtime import _notes
+from papilio._errors import CheckpointError, Diverged
 from papilio._job.checkpoints import joint_backups
 from papilio._job.checkpoints.joint_backups import JointBackups
 from papilio._membership.links import backups
@@ -20,6 +22,7 @@ from papilio._state.replica import Replica
 from papilio._state.snapshot import unpack
 
 _BACKUP_SHARE = 0.005  # of the time, if only the global generators are per-rank state
+_FIRST_STEPS = 32  # of a rank, in which its initial state is as recent as a backup need be
 
 
 class _Move(NamedTuple):
@@ -36,28 +39,33 @@ class OwnStates:
         self._joint: JointBackups | None = None  # if a replica has several ranks
         self._partners = [membership.rank]  # they restore their states together
         self._next_backup = 0.0
+        self._lacks_backup = False
+        membership.on_admitted = self._require_backup
 
     def share_steps(self, ranks: list[int], gather: Callable[[list], list], is_miner: bool) -> None:
         """These ranks hold one model together. ``gather`` is a collective of theirs."""
         self._partners = ranks
-        self._joint = JointBackups(ranks, gather, self._membership.say, is_miner)
+        self._joint = JointBackups(ranks, gather, is_miner)
         self._replica.role = averaging.role_of(self._replica)
 
     # This rank's entry.
 
     def back_up(self, local_steps: int) -> None:
-        began = time.monotonic()
-        if began < self._next_backup:
+        replica, steps = self._replica, self._replica.position.steps_of
+        if replica.per_rank:  # a miner is free to come back without its state
+            ranks = set(self._membership.members) - self._membership.group.miners()
+            counts = {rank: min(steps.get(rank, 0) + 1, _FIRST_STEPS) for rank in ranks}
+            replica.position.steps_of = steps | counts
+        if (began := time.monotonic()) < self._next_backup:
             return
-        replica = self._replica
         watch = self._membership.watch
         cpu = time.thread_time()
         state = replica.own_state()
         if fits := len(state) <= backups.LARGEST:
             watch.backups[:] = [self._joint.add(local_steps, state) if self._joint else state]
         else:
-            names = ", ".join(sorted(replica.per_rank))
-            replica.say_once(f"a restarted rank starts {names} anew, because it exceeds 4 MiB")
+            watch.backups[:] = [joint_backups.EMPTY]  # replaces an outdated one
+            replica.say_once("per-rank state over 4 MiB has no backup, so this rank cannot return")
         if replica.per_rank and fits:
             watch.wake()  # an older data position would repeat samples
         elif not (self._joint and fits):  # by their own clocks, they would back up different steps
@@ -68,11 +76,31 @@ class OwnStates:
         backup = self._membership.discovery.backup()
         states = joint_backups.states_in(backup) if backup else {}
         if any(map(self._has_other_role, states.values())):
-            self._membership.say("its backup is of another layout, so its per-rank state is new")
             states = {}
         state = self._joint.choose(states) if self._joint else joint_backups.newest(states)
+        self._lacks_backup = not state
         if state:
             self._replica.load_own_state(state)
+
+    def _require_backup(self) -> None:
+        """Only the job's state shows whether this process has had a predecessor."""
+        replica, rank = self._replica, self._membership.rank
+        lacks, self._lacks_backup = self._lacks_backup, False
+        has_trained = replica.position.steps_of.get(rank) == _FIRST_STEPS
+        if (
+            lacks
+            and has_trained
+            and replica.per_rank
+            and not _environment.switch("PAPILIO_NEW_STATE")
+        ):
+            self._membership.withdraw()
+            _notes.tell(_notes.Note.REFUSED)
+            raise Diverged(
+                f"papilio: rank {rank} cannot restore its {', '.join(sorted(replica.per_rank))}, "
+                "because its backup is lost, exceeds 4 MiB or does not fit the other ranks of its "
+                "replica. Start this rank with PAPILIO_NEW_STATE=1 to begin that state anew, or "
+                "start the whole job again from a checkpoint"
+            )
 
     def _has_other_role(self, state: bytes) -> bool:
         """The states in checkpoints before format 6 do not say."""

@@ -199,6 +199,7 @@ class Definition:
         self.verify(self.setup)
         if self._loop and (loops := self._position.loops) and self._loop not in loops:
             self.refuse([Difference(Section.LOOP, "the loop", self._loop, loops[-1])])
+        self._membership.on_admitted()
 
     def verify(self, own: Sections) -> None:
         self._judge(own, _decode(self._of_job(own)))

@@ -36,9 +36,7 @@ def text_of(value: Any) -> str | None:
 
 
 def numbers_of(values: dict[str, Any], owner: str) -> Fields:
-    texts = {
-        key: text_of(one) for key, one in values.items() if not key.startswith(("_", "params"))
-    }
+    texts = {key: text_of(values[key]) for key in values if not key.startswith(("_", "params"))}
     return {f"{key} of {owner}": text for key, text in texts.items() if text is not None}
 
 
@@ -149,10 +147,8 @@ class _GroupRates:
             old = loaded[start]
             new = self._of_script.get(start, old)
             return None if _is_close(old, new) else (old, new)
-        if (
-            not (texts := self._edit(stored, current, "initial_lr", "lr"))
-            or (0, "lr") not in loaded
-        ):
+        texts = self._edit(stored, current, "initial_lr", "lr")
+        if not texts or (0, "lr") not in loaded:
             return None
         before, after = map(float, texts)
         exact = (rate for rate in self._of_script.values() if _is_close(rate, after))
@@ -171,10 +167,8 @@ class _GroupRates:
                 self._report(key, *texts)
 
     def _report(self, name: str, old: str, new: str) -> None:
-        self._replica.say_once(
-            f"the script has changed {name} from {old} to {new}, which applies from "
-            f"step {self._replica.position.step}"
-        )
+        since = f"which applies from step {self._replica.position.step}"
+        self._replica.say_once(f"the script has changed {name} from {old} to {new}, {since}")
 
     def apply(self) -> set[str]:
         """Returns the names of the values that follow the script now."""

@@ -77,10 +77,8 @@ def test_restarted_ranks_restore_their_state_of_the_same_step(api, written, rest
     call = f"__import__('replica_program').restore({api!r}, {str(tmp_path)!r}, {written})"
     with cluster(4) as ranks:
         results, failures = grid_program.run(ranks, call, restarts=True)
-        logs = ["".join(ranks[rank].errors) for rank in (2, 3)]
     assert failures == [2, 3]
     assert results[2] == results[3] == restored
-    assert ["no backups of the same step" in log for log in logs] == [not restored] * 2
 
 
 REFUSALS = """
