@@ -167,14 +167,14 @@ def values_of(model, optimizer, whole):
 
 
 def save_or_resume(
-    folder, layout, sizes, steps=0, victim=None, whole=False, declares=True, counts=True
+    folder, layout, sizes, steps=0, victim=None, whole=False, declares=True, counts=True, lists=None
 ):
     """Trains and saves if it has ``steps``. Returns the step and this rank's state."""
     mesh = mesh_of(**sizes)
     model = network(layout, mesh, seed=steps)
     optimizer = torch.optim.Adam(model.parameters(), 0.1, foreach=False)
     counter = Counter()
-    replicas = mesh["replicate"] if declares else None
+    replicas = lists or (mesh["replicate"] if declares else None)
     local = [counter] if counts else []
     job = papilio.attach(model, optimizer, replicas=replicas, local=local, checkpoint=folder)
     if dist.get_rank() == victim:

@@ -16,7 +16,7 @@ from papilio._job.checkpoints import checkpoint_positions, old_formats, tensor_f
 from papilio._state import dtensors
 from papilio._state.snapshot import Received, Snapshot
 
-FORMAT = 7
+FORMAT = 8
 _FIRST_WITH_RECEIPTS = 7
 _MISMATCH = "its contents do not match its checksum"
 
@@ -129,9 +129,17 @@ class _Reading:
             if name.startswith("model.") and name not in saved_paths:
                 return f"its position {grid.position} has no {name}"
         self.received = Received(description, own)
-        for name, value in checkpoint_positions.describe(self.received, grid).items():
+        described = checkpoint_positions.describe(self.received, grid)
+        for name, value in described.items():
             if (theirs := facts["holds"].get(name, value)) != value:
                 return f"at position {grid.position}, {name} was ({theirs}) and is now ({value})"
+        replicas = self.manifest.get("replicas", [grid.replica])
+        ranks = next((one for one in replicas if set(one) == set(grid.replica)), replicas[0])
+        former = ranks.index(sorted(ranks)[sorted(grid.replica).index(dist.get_rank())])
+        other = json.loads((subfolder(self._path, former) / "position.json").read_bytes())["holds"]
+        is_alike = all(other.get(name) == facts["holds"].get(name) for name in described)
+        if former != grid.position and is_alike:
+            return f"only their order tells its positions apart; list the ranks as in {replicas}"
         return ""
 
     def load_position(self) -> None:

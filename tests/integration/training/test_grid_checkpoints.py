@@ -74,6 +74,14 @@ def test_plain_shards_resume_only_at_their_place_in_the_mesh(four, tmp_path):
         assert "the place in the mesh was (ep 2/2, pp 1/2) and is now (ep 1/2, pp 2/2)" in text
 
 
+def test_stages_with_equal_names_resume_only_in_their_order(four, two, tmp_path):
+    saved = call(four, tmp_path, "equal names", STAGES, steps=1, lists=[[0, 2], [1, 3]])
+    arguments = (two, tmp_path, "equal names", ONE_PIPELINE)
+    for text in call(*arguments, "refusal", lists=[[1, 0]]):
+        assert "list the ranks as in [[0, 2], [1, 3]]" in text
+    assert call(*arguments, lists=[[0, 1]]) == [saved[0], saved[2]]
+
+
 def test_dtensors_on_any_mesh_resume_with_another_sharding(four, two, tmp_path):
     sizes = {"replicate": 1, "shard": 2, "tp": 2}
     saved = call(four, tmp_path, "", sizes, steps=2, whole=True)[0]["values"]
