@@ -105,6 +105,7 @@ def attach(
     if handle.is_alone:
         fsdp.clear_uninitialized(model)
     replica = Replica(model, optimizers, others, settings.local, handle.say, grid)
+    replica.saves_hooks = checkpoint is not None
     membership = open_membership(replica, group, settings, functools.partial(_membership, replica))
     if handle == Group.if_papilio():
         restart.announce(handle, membership.layout)

@@ -8,15 +8,17 @@ members, so it takes over their buckets and whether that broadcast is still to c
 import collections
 import weakref
 import zlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from papilio import _native, _torch_compat
+from papilio._backend.group.group import Group
 from papilio._state import modules, tree
 from papilio._state.checksum import checksum
+from papilio._state.snapshot import Snapshot
 
 
 def share_scales(ddp: Any) -> None:
@@ -34,7 +36,9 @@ def share_scales(ddp: Any) -> None:
 
 
 class DdpPart:
-    def __init__(self, ddp: Any) -> None:
+    def __init__(self, ddp: Any, say: Callable[[str], None], passed: Container[int] = ()) -> None:
+        self._say = say
+        self._passed = passed  # the ids of the objects that the job keeps by itself
         self._reference = weakref.ref(ddp)  # the script may delete a teacher to free its memory
         self._ranks = str(dist.get_process_group_ranks(ddp.process_group))
         self._buckets: list[list] | None = None  # once they are rebuilt
@@ -45,7 +49,7 @@ class DdpPart:
     def state_dict(self) -> dict[str, Any] | None:
         if (ddp := self._reference()) is None:
             return None
-        hooks = [dict(_values_of(state)) for _, state in ddp._comm_hooks]
+        hooks = [{} if id(s) in self._passed else dict(values_of(s)) for _, s in ddp._comm_hooks]
         for values in hooks:
             values.pop("error_dict", None)  # PowerSGD's error feedback belongs to one rank
         return {
@@ -74,7 +78,7 @@ class DdpPart:
         ddp.require_forward_param_sync = state["syncs_buffers"]
         for (_, own), values in zip(ddp._comm_hooks, state["hooks"], strict=True):
             for key, value in values.items():
-                if key.endswith("_memory_dict"):
+                if key.endswith(("_memory_dict", "error_dict")):
                     value = {index: tensor.to(ddp.device) for index, tensor in value.items()}
                 if isinstance(own, dict):
                     own[key] = value
@@ -113,16 +117,65 @@ def _buckets_of(ddp: Any) -> list[list]:
     return [[places.get(id(p)) for p in bucket] for bucket in buckets]
 
 
-def _values_of(hook_state: Any) -> dict:
+def values_of(hook_state: Any) -> dict:
     return hook_state if isinstance(hook_state, dict) else tree.attributes_of(hook_state)
+
+
+class SavedPart(DdpPart):
+    """Checkpoints hold the state of a communication hook, with the buckets that it refers to.
+
+    PowerSGD is linear, so only the mean of the ranks' errors affects its result. Each rank takes
+    that mean before a save, which then suits any number of ranks.
+    """
+
+    def __init__(self, ddp: Any, say: Callable[[str], None]) -> None:
+        super().__init__(ddp, say)
+        self._ddp = ddp
+        layers = [(name, p.shape, p.dtype, p.requires_grad) for name, p in ddp.named_parameters()]
+        numbers = [one for one in self._values().values() if isinstance(one, int | float)]
+        self._setup = zlib.crc32(repr((layers, numbers, ddp.bucket_bytes_cap)).encode())
+        self._equal_at: int | None = -1  # the iteration in which all ranks have the same errors
+
+    def _values(self) -> dict[str, Any]:
+        return values_of(self._ddp._comm_hooks[0][1])
+
+    def equalize(self) -> None:
+        """A collective. Raises ValueError on all ranks if another hook keeps different tensors."""
+        group, values = Group.of(self._ddp.process_group), self._values()
+        self._equal_at = values.get("iter")
+        if "q_memory_dict" in values:
+            for _, error in sorted(values["error_dict"].items()):
+                group.average(mean := error.float().cpu(), "raw")
+                error.copy_(mean)
+        elif len(set(group.gather(checksum(Snapshot(values).tensors)).validators.values())) > 1:
+            raise ValueError(
+                f"papilio: rank {dist.get_rank()} cannot save the state of DDP's communication "
+                "hook, because it differs between the ranks. Give that object state_dict() and "
+                "load_state_dict(), and pass it to attach() in `local`"
+            )
+
+    def state_dict(self) -> dict[str, Any]:
+        errors = self._values().get("error_dict", {})
+        is_mean = self._values().get("iter") == self._equal_at
+        sizes = {index: (error.shape, error.dtype) for index, error in errors.items()}
+        more = {"setup": self._setup, "sizes": sizes, "means": errors if is_mean else {}}
+        return (super().state_dict() or {}) | more
+
+    def load_state_dict(self, state: Any) -> None:
+        (reducer,) = state["reducers"].values()  # a resumed job may have other ranks
+        is_traced = self._reducer(self._ddp)["traced"]
+        fits = state["setup"] == self._setup and reducer["traced"] == is_traced
+        if not fits or any(tensor.isnan().any() for tensor in Snapshot(state).tensors):
+            return self._say("the stored state does not fit DDP's communication hook, so it is new")
+        if state["sizes"]:  # all ranks must have errors to average
+            zeros = {i: torch.zeros(size, dtype=kind) for i, (size, kind) in state["sizes"].items()}
+            state["hooks"][0]["error_dict"] = zeros | self._values()["error_dict"] | state["means"]
+        self._equal_at = state["hooks"][0].get("iter") if state["means"] else -1
+        super().load_state_dict(state | {"reducers": {self._ranks: reducer}})
 
 
 class _UnattachedPart(DdpPart):
     """Of a module whose weights are not part of the job's state, such as a frozen teacher."""
-
-    def __init__(self, ddp: Any, say: Callable[[str], None]) -> None:
-        super().__init__(ddp)
-        self._say = say
 
     def _load_reducer(self, ddp: Any, theirs: dict[str, Any]) -> None:
         super()._load_reducer(ddp, theirs)

@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch.optim.lr_scheduler import LRScheduler
 
 from papilio._backend.group.grid import Grid
+from papilio._backend.group.group import Group
 from papilio._state import companions, ddp, dtensors, finite, fsdp, modules, rng, tree, trial
 from papilio._state.checksum import checksum
 from papilio._state.parts import GeneratorPart, OptimizerPart, parameters_of
@@ -46,6 +47,8 @@ class Replica:
         self.early: dict[bytes, bytes] = {}  # pieces of the members' state, until it is loaded
         # With either of these, state that cannot travel is an error and not only logged.
         self.has_checkpoints = self.expects_joins = False
+        self.saves_hooks = False
+        self._hooks: dict[str, ddp.SavedPart] = {}  # those of the runtime parts that are saved
         self._say = say
         self._scales: dict[str, Any] = {}  # a part, if the modules have hidden scales
         self._initial: set[str] = set()  # the saved parts, and the paths of their first objects
@@ -103,6 +106,8 @@ class Replica:
 
     def saving(self, writes: bool) -> contextlib.AbstractContextManager:
         """All ranks enter it for a checkpoint, which this one may have to write if ``writes``."""
+        for hook in self._hooks.values():
+            hook.equalize()
         return contextlib.nullcontext()
 
     def discover(self) -> list[str]:
@@ -150,12 +155,12 @@ class Replica:
                 "DiLoCo(), after the optimizer"
             )
         names = [self._add(thing) for thing in found]
-        self._add_ddp_parts(among)
+        self._add_ddp_parts(among, names)
         if self.grid is not None:
             self.runtime["unattached"] = Unattached(among, self._addresses())
         hidden = modules.HiddenScales(self.shared_modules().items())
         self._scales = {"scales": hidden} if hidden.state_dict() else {}
-        new = Replica.parts(self, runtime=False) if first else self._named(names)
+        new = Replica.parts(self, runtime=False) if first else self._named(names) | self._hooks
         self._initial |= {*new, *self.snapshot(new).objects}
         return names
 
@@ -163,11 +168,18 @@ class Replica:
         shared = self._named(self.things.keys() - self.per_rank).items()
         return {"model": self.model} | {n: m for n, m in shared if isinstance(m, torch.nn.Module)}
 
-    def _add_ddp_parts(self, among: list) -> None:
+    def _add_ddp_parts(self, among: list, new: list[str]) -> None:
         others = (p for module in self.shared_modules().values() for p in module.parameters())
         known = companions.wrappers_of([*self.parameters(), *others], among)
         rest = (one for one in companions.all_wrappers(among) if one not in known)
-        self.runtime |= {f"ddp_{i}": ddp.DdpPart(one) for i, one in enumerate(known)}
+        passed = set(map(id, self.things.values()))
+        for name, one in ((f"ddp_{i}", one) for i, one in enumerate(known)):
+            has_state = any(ddp.values_of(s) for _, s in one._comm_hooks if id(s) not in passed)
+            saves = self.saves_hooks and has_state and Group.if_papilio(one.process_group)
+            if saves and name not in self._hooks:
+                self._hooks[name] = ddp.SavedPart(one, self.say_once)
+                new.append(f"the communication hook of {name}")
+            self.runtime[name] = self._hooks.get(name) or ddp.DdpPart(one, self.say_once, passed)
         self.runtime |= ddp.unattached_parts(rest, self.say_once)
 
     def _addresses(self) -> set[int]:
@@ -179,7 +191,7 @@ class Replica:
         """The state that all ranks share, in the order in which it is loaded."""
         shared = {name: one for name, one in self.things.items() if name not in self.per_rank}
         saved = self._scales | {"model": self.model_part, **self._optimizer_parts, **shared}
-        saved["position"] = self.position
+        saved |= self._hooks | {"position": self.position}
         return saved | self.runtime if runtime else saved
 
     def snapshot(self, parts: dict[str, Any], **more: Any) -> Snapshot:
