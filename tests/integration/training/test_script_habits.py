@@ -155,6 +155,7 @@ def stored_values(folder):
     return dict(papilio.attach(*new_training(), checkpoint=folder).values)
 
 
+@pytest.mark.nightly
 def test_a_checkpoint_has_a_lost_member_s_values_that_nobody_has_read(tmp_path):
     with Cluster(3, patience=5.0) as ranks:
         survive(ranks, 0, note_and_die, str(tmp_path))
