@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 from torch.optim.lr_scheduler import LRScheduler
 
+from papilio import _native
 from papilio._backend.group.grid import Grid
 from papilio._backend.group.group import Group
 from papilio._state import companions, ddp, dtensors, finite, fsdp, modules, rng, tree, trial
@@ -128,7 +129,7 @@ class Replica:
             among = companions.candidates(self.model)
         self.wrappers = companions.wrappers_of(self.parameters(), among)
         for wrapper in self.wrappers if first else ():
-            ddp.share_scales(wrapper)
+            _native.load().exempt(ddp.share_scales)(wrapper)  # as DDP shares the weights
         copies = companions.copies_of(self.model, covered, among)
         if self.grid is None and any(map(fsdp.has_units, copies)):
             self.say_once(

@@ -132,6 +132,7 @@ class AveragingCallback(_Callback):
     """``others`` and ``options`` go to ``papilio.DiLoCo``; ``job`` is its result."""
 
     job: papilio.DiLoCo
+    _must_resume = False  # the script has asked the framework to resume
 
     def __init__(self, *others: Any, **options: Any) -> None:
         super().__init__(*others, **options)
@@ -158,6 +159,7 @@ class AveragingCallback(_Callback):
         save_every: int | None,
     ) -> DiLoCoCourse:
         """``folder`` and ``save_every`` are the framework's. By default, each epoch is saved."""
+        is_asked = self._must_resume or "checkpoint" in options
         if folder is not None:  # a later training of the script must not resume from this one
             name = "papilio" if _trainings == 1 else f"papilio-{_trainings}"
             options.setdefault("checkpoint", pathlib.Path(folder, name))
@@ -171,5 +173,11 @@ class AveragingCallback(_Callback):
 
         options["on_round"] = on_round
         self.job = papilio.DiLoCo(model, optimizers, *others, pace, *self._others, **options)
+        if not is_asked and (edits := self.job._job.position.edits):
+            raise papilio.CheckpointError(
+                f"papilio: rank {dist.get_rank()} does not resume from {options['checkpoint']}, "
+                f"because {edits[0]}. Remove that folder on all machines to train from the "
+                "beginning, or pass it to DiLoCoCallback as `checkpoint` to continue"
+            )
         course = DiLoCoCourse(self.job, pace, plan, saves and options["save_every"] is None)
         return course

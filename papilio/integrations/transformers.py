@@ -242,7 +242,6 @@ class DiLoCoCallback(AveragingCallback, TrainerCallback):
         super().__init__(*others, **options)
         self._shards = shard and _callback.ranks_per_host() > 1
         self._trainer: Any = None
-        self._must_resume = False
         self._course: DiLoCoCourse | None = None
 
     def on_init_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:

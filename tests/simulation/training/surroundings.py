@@ -13,6 +13,7 @@ import virtual_time
 
 from papilio import _native
 from papilio._backend.group import view
+from papilio._diloco.rounds import loops
 from papilio._job.data import order, shards
 from papilio._job.upkeep.hangs import HangWatch
 from papilio._job.upkeep.termination import Termination
@@ -62,6 +63,7 @@ def replaced(more):
         (order, "source_of", lambda loader, *_, **__: loader),
         (order, "shards_of", lambda loader, **_: hasattr(loader, "count") and loader),
         (shards, "copy_of", list),
+        (loops, "SavedState", lambda replica, _: mock.Mock(restore=replica.weights.reset)),
         (HangWatch, "start", lambda _: None),
         (HangWatch, "close", lambda _: None),
         (Termination, "caught", contextlib.nullcontext),
