@@ -1,6 +1,7 @@
 #include "process_group/collectives/allreduce_dispatcher.hpp"
 
 #include "core/hash.hpp"
+#include "process_group/collectives/agreed_requests.hpp"
 #include "process_group/collectives/tensors.hpp"
 #include "process_group/device/gpu_averager.hpp"
 #include "process_group/work/work_done.hpp"
@@ -84,6 +85,11 @@ WorkPtr AllreduceDispatcher::submitSum(Issue issue, const RoundShape& shape, Alg
   const at::Tensor& tensor = issue.inputs.front();
   if (shape.strict) {
     const Buffer buffer = bufferOf(issue.staged.inOut(tensor));
+    if (shape.numel == 0 && policy_.goesOn()) {  // it needs no rank's data, as a barrier does not
+      return submitter_.submit(
+          std::move(issue), strictBarrier(active.ring).shape, [](Ring) { return agreedBarrier(); },
+          &strictBarrier);
+    }
     return submitter_.submit(std::move(issue), [=](Ring ring) {
       return strictAllreduce(ring, shape, buffer, algorithm);
     });
