@@ -121,7 +121,7 @@ PURE_MODULES = {f"papilio.{name}" for name in [
     "_ledger.rules", "_ledger.bans",
     "_job.transfer.donors", "_job.definition.definition_rules", "_job.data.turns",
     "_job.data.shard_rules", "_job.data.readers", "_job.checkpoints.lineage",
-    "_job.checks.findings", "_job.checks.judge", "_job.checks.strikes",
+    "_job.checks.findings", "_job.checks.judge", "_job.checks.step_rules", "_job.checks.strikes",
     "_job.audits.rules", "_job.audits.causes",
     "_job.audits.evidence", "_job.audits.outcomes", "_job.audits.trail",
     "_diloco.records", "_diloco.rules", "_miners.rules",

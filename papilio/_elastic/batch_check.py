@@ -5,6 +5,7 @@ import json
 from typing import Any, NamedTuple
 
 from papilio._backend.group.table import Table
+from papilio._errors import Diverged
 from papilio._job.data import samples, shared_batches
 from papilio._job.data.shared_batches import Folded, Prints, SharedBatches
 from papilio._job.job import Job
@@ -32,34 +33,22 @@ class BatchCheck:
     def row(self) -> BatchRow:
         return BatchRow(self._reader if self._step else -1, self._shared.fold(self._step))
 
-    def decide(self, rows: Table[BatchRow]) -> bool:
-        """A collective. Returns True if the step must be skipped. A replica whose ranks differ
-        raises Diverged, and opens its data anew when it is restarted."""
-        groups = collections.defaultdict(list)
-        for rank, row in rows.everyone.items():
-            groups[row.reader].append(rank)
-        groups.pop(-1, None)
-        folded = rows.map(lambda row: row.batches).everyone
+    def examine(self, table: Table[Any]) -> list[Diverged]:
+        """A collective if the reports differ. Returns an error for each group that is at fault."""
+        groups: dict[int, dict[int, Folded]] = collections.defaultdict(dict)
+        for rank, report in table.everyone.items():
+            if report.batch and report.batch.reader != -1:
+                groups[report.batch.reader][rank] = report.batch.batches
         suspects = [
-            ranks
-            for ranks in groups.values()
-            if any(shared_batches.differ(folded[ranks[0]], folded[rank]) for rank in ranks)
+            list(group)
+            for group in groups.values()
+            if any(shared_batches.differ(group[min(group)], one) for one in group.values())
         ]
-        faults = self._examine(suspects) if suspects else []
-        self._shared.has_compared |= bool(groups)
-        membership = self._job.membership
-        for ranks, paths in faults:
-            error = shared_batches.mismatch(ranks, self._job.position.step, paths)
-            if membership.rank in membership.layout.expand(ranks):
-                raise error
-            membership.say(str(error).removeprefix("papilio: "))
-        return bool(faults)
-
-    def _examine(self, suspects: list[list[int]]) -> list[tuple[list[int], list[str]]]:
-        texts = self._job.group.gather_bytes(json.dumps(self._step).encode()).everyone
-        faults = []
+        job, errors = self._job, []
+        texts = job.group.gather_bytes(json.dumps(self._step).encode()).everyone if suspects else {}
         for ranks in suspects:
             steps = [json.loads(texts[rank]) for rank in ranks if rank in texts]
-            if paths := self._shared.differences(steps, self._job.replica.say_once):
-                faults.append((ranks, paths))
-        return faults
+            if paths := self._shared.differences(steps, job.replica.say_once):
+                errors.append(shared_batches.mismatch(ranks, job.position.step, paths))
+        self._shared.has_compared |= bool(groups)
+        return errors

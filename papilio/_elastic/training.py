@@ -1,9 +1,10 @@
 """What happens around each optimizer step of a synchronous training."""
 
-from typing import Any, NamedTuple
+from typing import Any
 
+from papilio._backend.group import bans
 from papilio._backend.group.table import Table
-from papilio._elastic.batch_check import BatchCheck, BatchRow
+from papilio._elastic.batch_check import BatchCheck
 from papilio._elastic.copies import Copies
 from papilio._elastic.counterparts import Counterparts
 from papilio._elastic.dealer import Progress
@@ -16,13 +17,12 @@ from papilio._elastic.values import Values
 from papilio._job.audits.steps import Steps, Terms
 from papilio._job.checks.check import Check, why_replicas_may_differ
 from papilio._job.checks.gradients import Gradients, averages_after_backward
-from papilio._job.checks.judge import Row
 from papilio._job.checks.pipelines import PipelineWatch
+from papilio._job.checks.step_rules import Facts, Report, Skip, StepVerdict
 from papilio._job.checks.substitutes import Substitutes
 from papilio._job.definition.definition_rules import Section
 from papilio._job.job import Job
 from papilio._job.loop import Loop
-from papilio._job.replicas.averages import Contributors
 from papilio._job.replicas.membership import ReplicaMembership
 from papilio._job.step_hooks import StepHooks
 from papilio._job.transfer import sharing
@@ -31,23 +31,6 @@ from papilio._job.transfer.per_rank import Likeness, PerRankState
 from papilio._state import companions, finite
 
 _SUSPICIOUS_STEPS = 3  # in a row with NaN or Inf
-
-
-class _StepRow(NamedTuple):
-    """What each member reports before an update. None stands for a feature that is off."""
-
-    busy: float  # seconds
-    contributors: Contributors | None
-    check: Row | None
-    draw: float  # decides whether the step is audited
-    shards: list[float] | None
-    has_substitute: bool  # in its loss
-    has_values: bool  # changes of job.values
-    batch: BatchRow | None
-    skipped_steps: int  # since the last update
-    has_no_data: bool  # the script has skipped its batches
-    skipped_batches: int
-    terminates: bool
 
 
 class SyncTraining:
@@ -145,8 +128,7 @@ class SyncTraining:
     @property
     def excluded(self) -> set[int]:
         """The ranks whose gradients do not count."""
-        membership = self._membership
-        return membership.layout.expand({*self.check.judge.excluded, *membership.banned})
+        return self.check.rules.excluded(self._membership.banned)
 
     # Within a step.
 
@@ -175,8 +157,8 @@ class SyncTraining:
         self.loop.skips.on_backward_end()
         if self._watches_skips and self._skipped_steps.end_backward():
             scaler = next(iter(self._hooks.scalers), None)
-            rows = self._membership.gather(self.check.row(self.gradients.take_norm(), scaler))
-            self._skips |= self.check.decide(rows, scaler)
+            own = Report(self.check.row(self.gradients.take_norm(), scaler))
+            self._decide(self._membership.gather(own), scaler, updates=False)
 
     def _before_update(self, optimizer: Any, scaler: Any) -> bool:
         """Returns True if the update must be skipped."""
@@ -197,21 +179,19 @@ class SyncTraining:
         self._substitutes.require_valid_model()
         self._per_rank.on_update(optimizer)
         self._per_rank.require_everyone()
+        has_substitute = self._substitutes.take_entered_loss()
         if self._replica.in_ddp_join:
             self._replica.say_once(
                 "the continuous check is off, because ranks in join() skip steps"
             )
-        elif membership.joined and (self.gradients.measures or loop.driven or self._replicas):
-            self._skips |= self._compare(norm, scaler, last and loop.driven)
-            if membership.joined and self.gradients.measures and not self._skips:
-                self._counterparts.compare_gradients(norm)
+        elif self.gradients.measures or loop.driven or self._replicas:
+            self._agree_on_update(norm, scaler, has_substitute, timed=last and loop.driven)
         elif self.values.has_changes and membership.joined:
             raise ValueError(
                 "papilio: job.values needs a loop over job.steps() or job.batches(), or check=True"
             )
-        elif self._substitutes.take_entered_loss() and membership.joined:
-            self._substitutes.discard(self.job.position.step)
-            self._skips = True
+        elif has_substitute:  # without a gather, each rank decides by its own report
+            self._decide(Table({membership.rank: Report(has_substitute=True)}), scaler)
         if self.validation:
             self.validation.end_step()
         self.batch_check.clear()
@@ -223,67 +203,91 @@ class SyncTraining:
         # The loop body continues on an evicted rank, and must not see an unaveraged update.
         return skips or (loop.driven and membership.was_member and not membership.joined)
 
-    def _compare(self, norm: Any, scaler: Any, timed: bool) -> bool:
-        membership, stragglers = self._membership, self.stragglers
-        own = _StepRow(
-            stragglers.take_busy_time() if timed else 0,
-            self._replicas.averages.row() if self._replicas else None,
-            self.check.row(norm, scaler) if self.gradients.measures else None,
-            self.validation.draw() if self.validation else 0,
-            self.progress.row(),
-            self._substitutes.take_entered_loss(),
-            self.values.has_changes,
-            self.batch_check.row() if self._replicas else None,
-            self.loop.skips.steps,
-            self.loop.skips.has_no_data,
-            self.loop.skips.batches,
-            timed and self.job.termination.is_requested,
+    def _agree_on_update(self, norm: Any, scaler: Any, has_substitute: bool, timed: bool) -> None:
+        membership, stragglers, skips = self._membership, self.stragglers, self.loop.skips
+        if not membership.joined:
+            return
+        own = Report(
+            busy=stragglers.take_busy_time() if timed else 0,
+            check=self.check.row(norm, scaler) if self.gradients.measures else None,
+            contributors=self._replicas.averages.row() if self._replicas else None,
+            batch=self.batch_check.row() if self._replicas else None,
+            shards=self.progress.row(),
+            draw=self.validation.draw() if self.validation else 0,
+            has_substitute=has_substitute,
+            has_values=self.values.has_changes,
+            skipped_steps=skips.steps,
+            has_no_data=skips.has_no_data,
+            skipped_batches=skips.batches,
+            terminates=timed and self.job.termination.is_requested,
         )
         leaves = timed and stragglers.too_slow and not self._per_rank.needs_everyone
-        table: Table = membership.gather(own, stays=not leaves)
+        table = membership.gather(own, stays=not leaves)
         membership.be_patient()
-        self.departures.on_requests(row.terminates for row in table.everyone.values())
-        if timed and membership.joined:
+        if any(one.has_values for one in table.everyone.values()):
+            self.values.exchange()
+        if not (verdict := self._decide(table, scaler)):
+            return
+        self.departures.on_requests([verdict.terminates])
+        if timed:
             busy = {rank: one.busy for rank, one in table.validators.items()}
             stragglers.compare(busy | {membership.rank: own.busy})
-            for rank in table.everyone.keys() - {membership.rank, *membership.members}:
+            for rank in verdict.left_out - {membership.rank}:
                 membership.say(f"rank {rank} is left out for now; the job is faster without it")
-        if membership.joined and any(one.has_values for one in table.everyone.values()):
-            self.values.exchange()
-        if own.shards and membership.joined:
+        if own.shards:
             self.progress.commit(table.map(lambda one: one.shards))
-        self._require_equal_skips(table.map(lambda one: one.skipped_steps).validators)
-        skips = all(one.has_no_data for one in table.everyone.values())
-        batches = {rank: row.skipped_batches for rank, row in table.validators.items()}
-        if not skips and self.job.order and any(batches.values()):
-            skips = self.loop.skips.costs_step(batches, self.job.order.readers.of)
-        if self._replicas:
-            contributors = table.map(lambda one: one.contributors)
-            skips |= self._replicas.averages.decide(contributors, self.job.position.step)
-            skips |= self.batch_check.decide(table.map(lambda one: one.batch))
-        if membership.joined and any(one.has_substitute for one in table.validators.values()):
-            self._substitutes.discard(self.job.position.step)
-            skips = True
-        if own.check:
-            skips |= self.check.decide(table.map(lambda one: one.check), scaler)
-        if self.check.judge.bad_steps >= finite.MOST_BAD_STEPS and membership.joined:
-            cause = f"the gradients of the last {finite.MOST_BAD_STEPS} steps had NaN or Inf"
-            raise finite.stopped(membership.rank, self.job.position, cause)
-        self._apply_exclusions()
-        if self.validation and membership.joined:
-            uncounted = table.everyone.keys() if skips else self.excluded
+        if self.validation:
+            uncounted = table.everyone.keys() if verdict.skips else verdict.excluded
             if self.validation.on_gradients(table.map(lambda one: one.draw), uncounted):
                 stragglers.restart_clock()
-        return skips
+        if own.check and not self._skips:
+            self._counterparts.compare_gradients(norm)
 
-    def _require_equal_skips(self, counts: dict[int, int]) -> None:
-        if len(set(counts.values())) > 1:
-            ahead = [rank for rank, count in counts.items() if count > min(counts.values())]
-            raise RuntimeError(
-                f"papilio: only the ranks {ahead} have skipped a step with `continue`, so they are "
-                "ahead of the others. Decide alike on all ranks. To leave out one rank's batch, "
-                "call job.skip() and train on as usual"
-            )
+    def _decide(
+        self, table: Table[Report], scaler: Any, updates: bool = True
+    ) -> StepVerdict | None:
+        """Carries out the verdict on the table. Returns None if this rank has been evicted."""
+        job, membership = self.job, self._membership
+        mismatches = self.batch_check.examine(table) if self._replicas else []
+        evidence = self.check.evidence(table, scaler)
+        if not membership.joined:  # a member has got the same results as all others
+            return None
+        masks = (one.contributors.ranks for one in table.everyone.values() if one.contributors)
+        facts = Facts(
+            membership.members,
+            membership.banned,
+            membership.returned,
+            job.order.readers.of if job.order else {},
+            bans.from_words(masks),
+            evidence,
+            bool(mismatches),
+            updates,
+        )
+        verdict = self.check.rules.decide(table, facts)
+        if verdict.stop:
+            raise finite.stopped(membership.rank, job.position, *verdict.stop)
+        self._skips |= bool(verdict.skips)
+        for reason in verdict.skips:
+            self._on_skip(reason)
+        if self._replicas:
+            self._replicas.averages.follow(list(table.everyone), Skip.REPLICAS in verdict.skips)
+            self._replicas.averages.exclude(verdict.excluded)
+        for error in mismatches:  # the restarted replica opens its data anew
+            if membership.rank in membership.layout.expand(error.ranks):
+                raise error
+            membership.say(str(error).removeprefix("papilio: "))
+        self.check.carry_out(verdict.check, scaler)
+        return verdict
+
+    def _on_skip(self, reason: Skip) -> None:
+        step = self.job.position.step
+        match reason:
+            case Skip.LATE_SKIP | Skip.PARTIAL_SKIP:
+                self.loop.skips.explain(reason)
+            case Skip.REPLICAS:
+                self._membership.say(f"step {step} is discarded, because {reason.value}")
+            case Skip.SUBSTITUTE:
+                self._substitutes.discard(step)
 
     def on_skipped_step(self, is_late: bool) -> None:
         """``is_late``: the next step has begun."""
@@ -296,10 +300,6 @@ class SyncTraining:
         self.stragglers.restart_clock()
         if (shards := self.progress.row()) and self._membership.joined:
             self.progress.commit(self._membership.gather(shards))  # or no shard could end
-
-    def _apply_exclusions(self) -> None:
-        if self._replicas:
-            self._replicas.averages.exclude(self.excluded)
 
     # Between two steps.
 
@@ -349,7 +349,9 @@ class SyncTraining:
         self._per_rank.on_view()
         self._skipped_steps.reset()
         self.loop.skips.steps = 0
-        self._apply_exclusions()
+        self.check.rules.discarded = 0  # newcomers have not counted
+        if self._replicas:
+            self._replicas.averages.exclude(self.excluded)
         self.stragglers.too_slow = False
         self.stragglers.restart_clock()
 

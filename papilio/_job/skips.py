@@ -9,10 +9,10 @@ from types import FrameType
 import torch
 
 from papilio import _fsdp_compat
+from papilio._job.checks.step_rules import TOO_LATE, Skip, cost_of_skips
 from papilio._job.job import Job
 from papilio._state import finite
 
-TOO_LATE = -1  # job.skip() has followed the backward pass
 _BITS = 50  # that a number in a row holds exactly
 _PREFETCH = (
     "papilio: job.batches() was asked for a batch before the backward pass of the previous one, so "
@@ -97,14 +97,12 @@ class Skips:
 
     def costs_step(self, batches: Mapping[int, int], readers: Mapping[int, int]) -> bool:
         """Takes each rank's ``batches``. Returns whether a skipped one is in the gradients."""
-        if TOO_LATE in batches.values():
-            cause = "job.skip() has followed the backward pass"
-        elif any(batches.get(readers.get(rank, rank), own) != own for rank, own in batches.items()):
-            cause = "only some of the ranks that share a batch have called job.skip()"
-        else:
-            return False
-        self._job.replica.say_once(f"{cause}, so the whole step is skipped in such cases")
-        return True
+        if cost := cost_of_skips(batches, readers):
+            self.explain(cost)
+        return bool(cost)
+
+    def explain(self, cost: Skip) -> None:
+        self._job.replica.say_once(f"{cost.value}, so the whole step is skipped in such cases")
 
     def _clear_statistics(self) -> None:
         """The forward pass of a skipped batch has changed them all the same."""

@@ -11,6 +11,10 @@ from papilio._state.checksum import read
 from papilio._state.records import Position
 
 MOST_BAD_STEPS = 20  # in a row
+_CHECK_DATA = (
+    "Check the data, the precision and the learning rate, or go back to an earlier checkpoint and "
+    "skip the data after it"
+)
 
 
 def _sum_of(tensor: torch.Tensor) -> torch.Tensor:
@@ -63,16 +67,14 @@ def reset_ruined_statistics(model: torch.nn.Module) -> bool:
     return bool(ruined)
 
 
-def stopped(rank: int, position: Position, cause: str) -> Diverged:
+def stopped(rank: int, position: Position, cause: str, remedy: str = _CHECK_DATA) -> Diverged:
     kept = "The job has no checkpoint"
     if position.last_good:
         kept = f"The last good checkpoint is {position.last_good}"
     if position.pending:
         kept += f", unless the write of {position.pending} succeeds"
     error = Diverged(
-        f"papilio: rank {rank} stops at step {position.step}, because {cause}. {kept}. Check the "
-        "data, the precision and the learning rate, or go back to an earlier checkpoint and skip "
-        "the data after it"
+        f"papilio: rank {rank} stops at step {position.step}, because {cause}. {kept}. {remedy}"
     )
     error.ranks = (rank,)
     error.reason = "corrupt"

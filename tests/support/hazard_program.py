@@ -33,12 +33,12 @@ EDITS = ("none", "order", "dtype", "unfreeze", "new_group", "freeze", "regroup")
 
 # Each disables one invariant.
 MUTANTS = {
-    "a spoiled step is skipped": ("_job.checks.check.Check.decide", lambda *_: False),
+    "a spoiled step is skipped": ("_job.checks.step_rules.StepRules.rows", lambda *_: {}),
     "a ruined state is not saved": ("_state.replica.Replica.damage", lambda _: None),
     "a ruined rank is no donor": ("_job.checks.judge.prevailing", lambda votes, _: 0),
     "absent ranks are saved": ("_job.checkpoints.own_states.OwnStates.collect", lambda _, own: own),
     "a state belongs to its layout": ("_state.averaging.role_of", lambda _: ""),
-    "shared batches are compared": ("_elastic.batch_check.BatchCheck.decide", lambda *_: False),
+    "shared batches are compared": ("_elastic.batch_check.BatchCheck.examine", lambda *_: []),
     "a resume matches by name": (
         "_job.checkpoints.matching.parts_to_resume",
         lambda replica, _: replica.parts(runtime=False),

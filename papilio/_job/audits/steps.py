@@ -72,7 +72,7 @@ class Steps:
             if why := _obstacle(membership, replica, settings):
                 raise ValueError(f"papilio: attach() cannot audit this job, because {why}")
             self._auditor = auditor.Auditor(membership, replica, check, accounts, settings.audit)
-            check.clipped = True
+            check.rules.clipped = True
 
     def begin(self) -> None:
         """A collective of the job's first members."""

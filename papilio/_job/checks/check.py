@@ -9,8 +9,9 @@ import torch
 
 from papilio._backend.group.table import Table
 from papilio._errors import Diverged
-from papilio._job.checks.judge import Evidence, Judge, Row
+from papilio._job.checks.judge import Evidence, Judge, Row, Verdict
 from papilio._job.checks.norms import norm_of_gradients
+from papilio._job.checks.step_rules import Report, StepRules
 from papilio._job.transfer.sync import synchronize
 from papilio._membership.membership import Membership
 from papilio._state import finite, modules, subclasses
@@ -83,18 +84,6 @@ def _sketch(window: list[torch.Tensor]) -> tuple[float, list[float]]:
     return tolerance, sums.tolist()
 
 
-def _row_of_replica(shards: list[Row]) -> Row:
-    norms, scales, weights, settings = zip(*shards, strict=True)
-    norm = math.hypot(*norms) if min(norms) >= 0 else -1.0
-    return Row(norm, scales[0], hash(weights), hash(settings))
-
-
-def _evidence_of_replica(shards: list[Evidence]) -> Evidence:
-    tolerance = math.hypot(*(one.tolerance for one in shards))
-    sketch = [value for one in shards for value in one.sketch]
-    return Evidence(any(one.spoiled for one in shards), tolerance, sketch)
-
-
 @dataclasses.dataclass
 class _OwnBans(Record):
     """The check lifts only the bans that it has imposed, and never the user's."""
@@ -103,17 +92,13 @@ class _OwnBans(Record):
 
 
 class Check:
-    """The judge compares replicas, and knows a sharded one by its first rank."""
-
     def __init__(self, membership: Membership, replica: Replica, norm_limit: float) -> None:
         self.judge = Judge(norm_limit)
-        self.clipped = False  # reducers bound each gradient, and drop those that are not finite
+        self.rules = StepRules(membership.layout, self.judge, finite.MOST_BAD_STEPS)
         self._membership = membership
         self._replica = replica
         self._bans = _OwnBans()
         self._windows: _Windows | None = None
-        self._resync = self._lacks = self._diverged = self._is_suspect = False
-        self._has_overflow = False  # on any rank, since the last repair
         self._repairs: list[int] = []  # the steps at which this rank had diverged
         replica.runtime |= {"judge": self.judge, "bans": self._bans}
 
@@ -131,40 +116,29 @@ class Check:
         norm, scale, weights = read([norm, scale, pending_checksum(self._window())])
         return Row(norm / (scale or 1), scale, int(weights), zlib.crc32(settings))
 
-    def decide(self, table: Table[Row], scaler: Any) -> bool:
-        """A collective. Returns True if the step must be skipped."""
-        membership, layout = self._membership, self._membership.layout
-        rows = {r: _row_of_replica(one) for r, one in layout.by_replica(table.everyone).items()}
-        evidence = {}
-        if self.judge.needs_evidence(rows):
-            norm = norm_of_gradients(self._replica.parameters())
-            # A NaN that the reducers have dropped calls for a repair all the same. And
-            # clip_grad_norm_() turns a gradient whose norm overflows into zeros.
-            has_overflow = any(row.norm == math.inf for row in rows.values())
-            is_hidden = has_overflow and not scaler and (self.clipped or norm == 0)
-            spoiled = norm > _SPOILED_NORM or is_hidden
-            more = membership.group.gather(Evidence(spoiled, *_sketch(self._window()))).everyone
-            evidence = {r: _evidence_of_replica(one) for r, one in layout.by_replica(more).items()}
-        if not membership.joined:
-            return False
-        verdict = self.judge.judge(rows, evidence, membership.returned, table.miners, self.clipped)
+    def evidence(self, table: Table[Report], scaler: Any) -> dict[int, Evidence]:
+        """A collective if the rows are suspicious."""
+        rows = self.rules.rows(table)
+        if not (rows and self.judge.needs_evidence(rows)):
+            return {}
+        norm = norm_of_gradients(self._replica.parameters())
+        # A NaN that the reducers have dropped calls for a repair all the same. And
+        # clip_grad_norm_() turns a gradient whose norm overflows into zeros.
+        has_overflow = any(row.norm == math.inf for row in rows.values())
+        is_hidden = has_overflow and not scaler and (self.rules.clipped or norm == 0)
+        spoiled = norm > _SPOILED_NORM or is_hidden
+        return self._membership.group.gather(Evidence(spoiled, *_sketch(self._window()))).everyone
+
+    def carry_out(self, verdict: Verdict, scaler: Any) -> None:
+        membership = self._membership
         outcome = "is skipped" if verdict.skip else "is applied"
         for finding in verdict.findings:
-            message = finding.describe("the replica of rank" if layout.sharded else "rank")
-            membership.say(f"{message}; step {self._replica.position.step} {outcome}")
+            who = "the replica of rank" if membership.layout.sharded else "rank"
+            membership.say(f"{finding.describe(who)}; step {self._replica.position.step} {outcome}")
         if verdict.scale is not None:
             scaler._scale.fill_(verdict.scale)
-        self._update_bans()
-        self._resync |= verdict.resync
-        self._has_overflow |= any(row.norm == math.inf for row in rows.values())
-        self._lacks |= membership.rank in layout.expand(verdict.repair)
-        self._diverged |= membership.rank in layout.expand(verdict.diverged)
-        self._is_suspect |= membership.rank in layout.expand(verdict.culprits)
-        return verdict.skip
-
-    def _update_bans(self) -> None:
-        group = self._membership.group
-        excluded = self._membership.layout.expand(self.judge.excluded)
+        group = membership.group
+        excluded = membership.layout.expand(self.judge.excluded)
         for rank in self._bans.ranks - excluded:
             group.unban(rank)
             self._bans.ranks.remove(rank)
@@ -175,23 +149,23 @@ class Check:
 
     def compare_everything(self) -> None:
         """Call it on all members. The next ``repair()`` then compares their whole state."""
-        self._resync = True
+        self.rules.due.resync = True
 
     def repair(self) -> bool:
         """A collective between two steps. Returns whether this rank took over the state."""
-        resync, lacks, diverged = self._resync, self._lacks, self._diverged
-        is_suspect = self._is_suspect
-        self._resync = self._lacks = self._diverged = self._is_suspect = False
-        has_overflow, self._has_overflow = self._has_overflow, False
+        membership = self._membership
+        due, self.rules.due = self.rules.due, Verdict()
         # A GradScaler or an exclusion deals with the gradient, but not with the running statistics.
-        if has_overflow and not resync and self._membership.joined:
+        if due.has_overflow and not due.resync:
             has_nan = finite.buffers_have_nan(self._replica.model)
-            resync = any(self._membership.group.gather(has_nan).validators.values())
-        if not resync or not self._membership.joined:
+            due.resync = any(membership.group.gather(has_nan).validators.values())
+        if not due.resync or not membership.joined:
             return False
+        first = membership.layout.replica_of[membership.rank][0]
+        lacks, diverged = first in due.repair, first in due.diverged
         before = self._inventory() if diverged else {}
         lacks |= self._needs_buffers(lacks)
-        received = synchronize(self._membership, self._replica, lacks, is_suspect)
+        received = synchronize(membership, self._replica, lacks, first in due.culprits)
         self._windows = None  # a quantized layer may have replaced its scales
         if received and diverged:
             self._report(before)

@@ -46,6 +46,15 @@ class Verdict:
     diverged: set[int] = dataclasses.field(default_factory=set)  # those of them that differ
     scale: float | None = None  # the loss scale to return to
     findings: list[Finding] = dataclasses.field(default_factory=list)
+    has_overflow: bool = False  # on any rank
+
+    def add(self, other: "Verdict") -> None:
+        """Takes over what a repair needs to know."""
+        self.culprits |= other.culprits
+        self.resync |= other.resync
+        self.repair |= other.repair
+        self.diverged |= other.diverged
+        self.has_overflow |= other.has_overflow
 
 
 @dataclasses.dataclass
@@ -92,7 +101,7 @@ class Judge(Record):
     ) -> Verdict:
         """Miners are judged, but count in no majority. If their gradients are ``clipped``, they
         cannot make the others skip a step either."""
-        verdict = Verdict()
+        verdict = Verdict(has_overflow=any(row.norm == math.inf for row in rows.values()))
         trusted = {rank: row for rank, row in rows.items() if rank not in miners} or rows
         rows = trusted | rows  # validators come first
         self.count += 1

@@ -6,26 +6,15 @@ update, and discard the step unless all of them are equal.
 """
 
 import zlib
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch.distributed as dist
 
 from papilio._backend.group import bans
 from papilio._backend.group.group import Group
-from papilio._backend.group.table import Table
 from papilio._backend.group.view import View
-from papilio._errors import Diverged
+from papilio._job.checks.step_rules import EVICTED, MIXED, Contributors
 from papilio._membership.membership import Membership
-
-_IDLE, _UNIFORM, _MIXED, _EVICTED = range(4)  # a rank's all-reduces since the previous update
-_MOST_DISCARDED = 20  # steps in a row; one fault costs one or two
-
-
-class Contributors(NamedTuple):
-    """What a rank adds to the gather before an update."""
-
-    state: int
-    ranks: list[float]  # a bit mask
 
 
 class _ReplicateGroup:
@@ -98,7 +87,6 @@ class Averages:
         self._busy_limit = busy_limit
         self._members = list(membership.members)
         self._owned: list[_ReplicateGroup] = []
-        self._discarded = 0  # steps in a row, within this view
 
     def add(self, process_group: Any) -> None:
         self._owned.append(_ReplicateGroup(process_group, self._members, self._busy_limit))
@@ -116,35 +104,12 @@ class Averages:
         evicted = any(group.is_evicted for group in self.groups)
         ranks = self._membership.layout.expand(rank for ranks in found for rank in ranks)
         words = bans.to_words(ranks, self._membership.group.size)
-        return Contributors(_EVICTED if evicted else min(len(found), _MIXED), words)
+        return Contributors(EVICTED if evicted else min(len(found), MIXED), words)
 
-    def decide(self, rows: Table[Contributors], step: int) -> bool:
-        """A collective on the members' rows. Returns True if the step must be discarded."""
-        membership, table = self._membership, rows.everyone
-        # A lost replica's last gradients may stem from a reduce-scatter that did not complete.
-        allowed = table.keys() - membership.layout.expand(membership.banned) or table.keys()
-        active = [row for row in table.values() if row.state != _IDLE]  # a stage may be frozen
-        valid = not active or (
-            all(row == active[0] for row in active)
-            and active[0].state == _UNIFORM
-            and bans.from_words([active[0].ranks]) <= allowed
-        )
-        self._discarded = 0 if valid else self._discarded + 1
-        if self._discarded >= _MOST_DISCARDED:
-            error = Diverged(
-                f"papilio: rank {membership.rank} stops at step {step}, because the last "
-                f"{_MOST_DISCARDED} steps were discarded: their averages did not all have the same "
-                "replicas. Look in the logs for a rank that is evicted again and again, and test "
-                "its host and network, or raise `patience`"
-            )
-            error.ranks = (membership.rank,)
-            raise error
-        if not valid:
-            membership.say(f"step {step} is discarded, because the replicas changed during it")
-        # A group may have lost a rank that does not know of it, so any discarded step rebuilds.
-        if not valid or list(table) != self._members:
-            self.install(list(table))
-        return not valid
+    def follow(self, members: list[int], is_discarded: bool) -> None:
+        """A group may have lost a rank that does not know of it, so any discarded step rebuilds."""
+        if is_discarded or members != self._members:
+            self.install(members)
 
     def install(self, members: list[int], new_view: bool = False) -> None:
         """A collective that rebuilds the groups, which undoes the evictions that they decided."""
@@ -152,8 +117,6 @@ class Averages:
         for owned in self._open():
             owned.install(view, members, new_view)
         self._members = members
-        if new_view:  # newcomers have not counted
-            self._discarded = 0
 
     def exclude(self, ranks: set[int]) -> None:
         """Leaves the replicas of exactly these ranks out of the following averages."""
