@@ -3,46 +3,28 @@
 import itertools
 import json
 import math
-from collections.abc import Iterable
 from typing import NamedTuple
 
 import torch
 
+from papilio._job.checks.norms import Sketch, sketch
 from papilio._job.job import Job
-from papilio._state import dtensors, parallelism
+from papilio._state import parallelism
 from papilio._state.buffers import HiddenBuffers
 
-_SUMS = 13  # in the sketch of a gradient
 _TOLERANCE = 0.005  # of its norm, because devices may round a clipped gradient differently
 _MOST_UPDATES = 32  # that are examined; replicas may read the same data for good
 
 
-class _Sketch(NamedTuple):
-    norm: float
-    sums: list[float]  # their distance estimates the distance of two gradients
-
-
 class _Row(NamedTuple):
     own_norm: float  # before any average; negative without a gradient
-    sketch: _Sketch
+    sketch: Sketch
 
 
-def _sketch(parameters: Iterable[torch.Tensor]) -> _Sketch:
-    norm = 0.0
-    sums = torch.zeros(_SUMS, dtype=torch.float64, device="cpu")
-    for gradient in (dtensors.local(p.grad) for p in parameters if p.grad is not None):
-        values = gradient.coalesce().values() if gradient.is_sparse else gradient.detach()
-        values = (torch.view_as_real(values) if values.is_complex() else values).flatten().float()
-        norm = math.hypot(norm, values.norm().item())
-        rows = torch.nn.functional.pad(values, (0, -len(values) % _SUMS)).view(-1, _SUMS)
-        sums += rows.sum(0).cpu()
-    return _Sketch(norm, sums.tolist())
-
-
-def _differ(sketches: list[_Sketch]) -> bool:
+def _differ(sketches: list[Sketch]) -> bool:
     """False if a gradient is not finite."""
     pairs = itertools.pairwise(sketches)
-    return any(math.dist(a.sums, b.sums) > _TOLERANCE * (a.norm + b.norm) for a, b in pairs)
+    return any(math.dist(a.sums, b.sums) > a.tolerance + b.tolerance for a, b in pairs)
 
 
 def _prove_average(rows: list[_Row]) -> bool:
@@ -50,7 +32,7 @@ def _prove_average(rows: list[_Row]) -> bool:
     norms = [row.own_norm for row in rows]
     if max(norms, default=-1) < 0:  # a stage may be frozen
         return True
-    is_usable = all(0 < row.sketch.norm < math.inf for row in rows)
+    is_usable = all(0 < row.sketch.tolerance < math.inf for row in rows)
     return is_usable and max(norms) - min(norms) > _TOLERANCE * max(norms)
 
 
@@ -92,7 +74,9 @@ class Counterparts:
             return
         if self._job.views:  # a rank that has joined cannot know whether this is still due
             return
-        own = _Row(float(own_norm), _sketch(self._replica.parameters()))
+        gradients = (p.grad for p in self._replica.parameters() if p.grad is not None)
+        dense = (one.coalesce().values() if one.is_sparse else one for one in gradients)
+        own = _Row(float(own_norm), sketch(dense, _TOLERANCE))
         table = self._group.gather(own).everyone
         is_proven = any(row.own_norm >= 0 for row in table.values())
         for counterparts in self._membership.layout.counterparts:

@@ -64,6 +64,7 @@ class SyncTraining:
         self._updates = 0  # calls of the last optimizer that have begun
         self._skips = False
         job.on_view, job.on_pause = self._on_view, self.stragglers.restart_clock
+        job.on_tie = self.check.on_tie
         # The ranks of a replica must ask together, which downloads would prevent.
         if membership.links and replica.grid is None:
             job.prefetch = Prefetch(

@@ -137,6 +137,7 @@ class Job:
         self.role = Role(self)
         self.on_view: Callable[[], None] = lambda: None
         self.on_pause: Callable[[], None] = lambda: None  # after work that belongs to no step
+        self.on_tie: Callable[[list[list[int]]], None] = lambda rivals: None  # see synchronize()
         self.goodput = Goodput(time.monotonic)
         self.hangs = HangWatch(membership, settings.busy_timeout, settings.wait)
         self.hangs.is_client = lambda: self.follows
@@ -267,7 +268,9 @@ class Job:
             self._own_states.back_up(self.local_steps)
 
     def synchronize(self, lacks: bool = False) -> None:
-        self.states_received += synchronize(self.membership, self.replica, lacks)
+        self.states_received += synchronize(
+            self.membership, self.replica, lacks, on_tie=self.on_tie
+        )
 
     # Between two steps.
 

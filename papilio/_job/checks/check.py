@@ -10,19 +10,19 @@ import torch
 from papilio._backend.group.table import Table
 from papilio._errors import Diverged
 from papilio._job.checks.judge import Evidence, Judge, Row, Verdict
-from papilio._job.checks.norms import norm_of_gradients
-from papilio._job.checks.step_rules import Report, StepRules
+from papilio._job.checks.norms import norm_of_gradients, sketch
+from papilio._job.checks.step_rules import Report, StepRules, undecidable
 from papilio._job.transfer.sync import synchronize
 from papilio._membership.membership import Membership
 from papilio._state import finite, modules, subclasses
 from papilio._state.checksum import checksum, pending_checksum, read
+from papilio._state.parts import OptimizerPart
 from papilio._state.records import Record
 from papilio._state.replica import Replica
 
 _WINDOWS = 64
 _SMALLEST_WINDOW = 1 << 14  # elements
-_SKETCH = 13  # sums
-_ROUNDING = 1e-4  # relative, for float32 and float64
+_ROUNDING_OF_OPTIMIZERS = 1e-2  # relative
 _SPOILED_NORM = 1e15  # a float32 sum of squares overflows a little above this
 _MOST_REPAIRS, _REPAIRS_FORGOTTEN = 2, 10_000  # steps
 
@@ -70,20 +70,6 @@ class _Windows:
         ]
 
 
-def _sketch(window: list[torch.Tensor]) -> tuple[float, list[float]]:
-    """Returns a tolerance, and sums whose distance estimates the distance of windows."""
-    sums, tolerance = torch.zeros(_SKETCH, dtype=torch.float64, device="cpu"), 0.0
-    for part in window:
-        values = (torch.view_as_real(part) if part.is_complex() else part).cpu().double().flatten()
-        sums += (
-            torch.nn.functional.pad(values, (0, -len(values) % _SKETCH)).view(-1, _SKETCH).sum(0)
-        )
-        if part.is_floating_point() or part.is_complex():
-            error = max(_ROUNDING, 4 * torch.finfo(part.dtype).eps) * values.norm().item()
-            tolerance = math.hypot(tolerance, error)
-    return tolerance, sums.tolist()
-
-
 @dataclasses.dataclass
 class _OwnBans(Record):
     """The check lifts only the bans that it has imposed, and never the user's."""
@@ -95,6 +81,7 @@ class Check:
     def __init__(self, membership: Membership, replica: Replica, norm_limit: float) -> None:
         self.judge = Judge(norm_limit)
         self.rules = StepRules(membership.layout, self.judge, finite.MOST_BAD_STEPS)
+        self.rules.may_drift = membership.group.option("mode") == "bounded"
         self._membership = membership
         self._replica = replica
         self._bans = _OwnBans()
@@ -102,12 +89,12 @@ class Check:
         self._repairs: list[int] = []  # the steps at which this rank had diverged
         replica.runtime |= {"judge": self.judge, "bans": self._bans}
 
-    def _window(self) -> list[torch.Tensor]:
+    def _window(self, whole: bool = False) -> list[torch.Tensor]:
         if self._windows is None:
             self._replica.reshard()
             models = self._replica.wrappers or [self._replica.model]
             self._windows = _Windows([t for one in models for t in _weights_of(one).values()])
-        return self._windows.at(self.judge.count)
+        return self._windows.at(0 if whole else self.judge.count)
 
     def row(self, norm: float | torch.Tensor, scaler: Any) -> Row:
         """This is the step's only wait for the GPU."""
@@ -127,7 +114,7 @@ class Check:
         has_overflow = any(row.norm == math.inf for row in rows.values())
         is_hidden = has_overflow and not scaler and (self.rules.clipped or norm == 0)
         spoiled = norm > _SPOILED_NORM or is_hidden
-        return self._membership.group.gather(Evidence(spoiled, *_sketch(self._window()))).everyone
+        return self._membership.group.gather(Evidence(spoiled, *sketch(self._window()))).everyone
 
     def carry_out(self, verdict: Verdict, scaler: Any) -> None:
         membership = self._membership
@@ -165,11 +152,27 @@ class Check:
         lacks, diverged = first in due.repair, first in due.diverged
         before = self._inventory() if diverged else {}
         lacks |= self._needs_buffers(lacks)
-        received = synchronize(membership, self._replica, lacks, first in due.culprits)
+        received = synchronize(membership, self._replica, lacks, first in due.culprits, self.on_tie)
         self._windows = None  # a quantized layer may have replaced its scales
         if received and diverged:
             self._report(before)
         return received
+
+    def on_tie(self, rivals: list[list[int]]) -> None:
+        """A collective. Raises Diverged unless the rivals' states differ only by rounding."""
+        replica, group = self._replica, self._membership.group
+        own = [sketch([]), sketch([])]
+        if self.judge.count and not self.rules.may_drift:
+            parts = {n: one for n, one in replica.parts().items() if isinstance(one, OptimizerPart)}
+            state = (
+                t for t in replica.snapshot(parts).tensors if t.dim() and t.is_floating_point()
+            )
+            own = [sketch(self._window(whole=True)), sketch(state, _ROUNDING_OF_OPTIMIZERS)]
+        for table in [group.gather(one).everyone for one in own]:
+            for ranks in rivals:
+                sketches = [table[rank] for rank in ranks if rank in table]
+                if any(sketches[0].differs(one) for one in sketches):
+                    raise finite.stopped(group.rank, replica.position, *undecidable(ranks))
 
     def _needs_buffers(self, lacks: bool) -> bool:
         """A collective. A bad batch ruins running statistics, although its step is skipped."""

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from papilio._job.checks import strikes
 from papilio._job.checks.findings import Finding, Kind
-from papilio._job.transfer.donors import prevailing
+from papilio._job.transfer.donors import prevailing, rivals
 from papilio._state.records import Record
 
 _FIRST_TERM = 4  # clean steps that an excluded rank has to show; each relapse doubles it
@@ -47,6 +47,7 @@ class Verdict:
     scale: float | None = None  # the loss scale to return to
     findings: list[Finding] = dataclasses.field(default_factory=list)
     has_overflow: bool = False  # on any rank
+    rivals: list[int] = dataclasses.field(default_factory=list)  # any of them may be the right one
 
     def add(self, other: "Verdict") -> None:
         """Takes over what a repair needs to know."""
@@ -98,6 +99,7 @@ class Judge(Record):
         returned: Collection[int],
         miners: Collection[int] = (),
         clipped: bool = False,
+        unrepaired: Collection[int] = (),
     ) -> Verdict:
         """Miners are judged, but count in no majority. If their gradients are ``clipped``, they
         cannot make the others skip a step either."""
@@ -112,7 +114,7 @@ class Judge(Record):
             self.excluded = {
                 r: n for r, n in self.excluded.items() if r in rows and r not in trusted
             }
-        self._judge_weights(rows, trusted, evidence, returned, verdict)
+        self._judge_weights(rows, trusted, evidence, {*unrepaired, *self.excluded}, verdict)
         self._judge_hyperparameters(rows, trusted, returned, verdict)
         spoiled = any(one.spoiled for rank, one in evidence.items() if rank in trusted)
         peak = self._judge_norms(rows, trusted, spoiled, verdict)
@@ -136,7 +138,7 @@ class Judge(Record):
         rows: dict[int, Row],
         trusted: dict[int, Row],
         evidence: dict[int, Evidence],
-        returned: Collection[int],
+        suspects: Collection[int],
         verdict: Verdict,
     ) -> None:
         if len({row.weights for row in rows.values()}) == 1:
@@ -153,7 +155,9 @@ class Judge(Record):
         sane = [r for r in evidence if r in trusted and evidence[r].tolerance < _ABSURD_TOLERANCE]
         sound = [rank for rank in sane if rows[rank].norm < self.limit]
         camps = {rank: next(other for other in rows if agree(rank, other)) for rank in rows}
-        common = prevailing({rank: camps[rank] for rank in sound or sane or trusted}, returned)
+        votes = {rank: camps[rank] for rank in sound or sane or trusted}
+        votes = {rank: votes[rank] for rank in rivals(votes) if rank not in suspects} or votes
+        common, verdict.rivals = prevailing(votes, ()), rivals(votes)
         for rank in (rank for rank in rows if camps[rank] != common):
             verdict.culprits |= {rank} - self.excluded.keys()
             verdict.diverged.add(rank)

@@ -3,12 +3,14 @@
 import collections
 import math
 from collections.abc import Iterable
+from typing import NamedTuple
 
 import torch
 
-from papilio._state import dtensors
+from papilio._state import dtensors, subclasses
 
 _BATCH_BYTES = 64 << 20  # of gradients that stay in memory until their norms are launched
+_SUMS = 13  # in a sketch
 _after_backward = torch.autograd.Variable._execution_engine.queue_callback
 
 
@@ -89,3 +91,26 @@ def norm_of_gradients(parameters: Iterable[torch.Tensor]) -> float:
         if parameter.grad is not None:
             norms.add(parameter.grad, id(parameter))
     return max(float(norms.take()), 0.0)
+
+
+class Sketch(NamedTuple):
+    tolerance: float  # the distance that rounding can explain
+    sums: list[float]  # their distance estimates the distance of the tensors
+
+    def differs(self, other: "Sketch") -> bool:
+        is_far = math.dist(self.sums, other.sums) > min(self.tolerance, other.tolerance)
+        return is_far or math.isnan(self.tolerance) != math.isnan(other.tolerance)
+
+
+def sketch(tensors: Iterable[torch.Tensor], rounding: float = 1e-4) -> Sketch:
+    """The tolerance is that share of the norm, and at least four units in the last place."""
+    sums, tolerance = torch.zeros(_SUMS, dtype=torch.float64, device="cpu"), 0.0
+    for part in (part for tensor in tensors for part in subclasses.plain(tensor.detach())):
+        values = (torch.view_as_real(part) if part.is_complex() else part).flatten()
+        values = values.double() if values.is_cpu else values.float()
+        padded = torch.nn.functional.pad(values, (0, -len(values) % _SUMS))
+        sums += padded.view(-1, _SUMS).sum(0).cpu()
+        if part.is_floating_point() or part.is_complex():
+            error = max(rounding, 4 * torch.finfo(part.dtype).eps) * values.norm().item()
+            tolerance = math.hypot(tolerance, error)
+    return Sketch(tolerance, sums.tolist())

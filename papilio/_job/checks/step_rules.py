@@ -76,6 +76,14 @@ def cost_of_skips(batches: Mapping[int, int], readers: Mapping[int, int]) -> Ski
     return Skip.PARTIAL_SKIP if is_partial else None
 
 
+def undecidable(rivals: list[int]) -> tuple[str, str]:
+    return (
+        f"the ranks {rivals} have different states, and no majority shows which one is right",
+        "Start the job again from a checkpoint. If this recurs, make sure that all ranks change "
+        "the model alike, and test the memory of their hosts",
+    )
+
+
 def _row_of_replica(shards: list[Row]) -> Row:
     norms, scales, weights, settings = zip(*shards, strict=True)
     norm = math.hypot(*norms) if min(norms) >= 0 else -1.0
@@ -93,6 +101,7 @@ class StepRules:
 
     def __init__(self, layout: Layout, judge: Judge, most_bad_steps: int) -> None:
         self.clipped = False  # reducers bound each gradient, and drop those that are not finite
+        self.may_drift = False  # the ranks can get different averages, so any replica will do
         self.discarded = 0  # steps in a row whose replicas changed, within this view
         self.due = Verdict()  # the repairs of the next boundary
         self._layout = layout
@@ -128,7 +137,7 @@ class StepRules:
         self.discarded = self.discarded + 1 if Skip.REPLICAS in skips else 0
         left_out = everyone.keys() - facts.members
         terminates = any(one.terminates for one in everyone.values())
-        stop = self._why_stop(validators, facts)
+        stop = self._why_stop(validators, check, facts)
         return StepVerdict(skips, check, self.excluded(facts.banned), left_out, terminates, stop)
 
     def _check(self, table: Table[Report], facts: Facts) -> Verdict:
@@ -136,7 +145,9 @@ class StepRules:
             return Verdict()
         shards = self._layout.by_replica(facts.evidence) if facts.evidence else {}
         evidence = {rank: _evidence_of_replica(one) for rank, one in shards.items()}
-        verdict = self._judge.judge(rows, evidence, facts.returned, table.miners, self.clipped)
+        verdict = self._judge.judge(
+            rows, evidence, facts.returned, table.miners, self.clipped, self.due.diverged
+        )
         self.due.add(verdict)
         return verdict
 
@@ -150,7 +161,9 @@ class StepRules:
         is_uniform = active[0].state == UNIFORM and all(row == active[0] for row in active)
         return is_uniform and facts.averaged <= allowed
 
-    def _why_stop(self, reports: dict[int, Report], facts: Facts) -> tuple[str, ...]:
+    def _why_stop(
+        self, reports: dict[int, Report], check: Verdict, facts: Facts
+    ) -> tuple[str, ...]:
         least = min(one.skipped_steps for one in reports.values())
         if ahead := [rank for rank, one in reports.items() if one.skipped_steps > least]:
             return (
@@ -165,6 +178,9 @@ class StepRules:
                 "Look in the logs for a rank that is evicted again and again, and test its host "
                 "and network, or raise `patience`",
             )
+        # Before the first update, the lowest rank's weights prevail, as in DDP's constructor.
+        if check.rivals and self._judge.count > 1 and not self.may_drift:
+            return undecidable(check.rivals)
         if facts.updates and self._judge.bad_steps >= self._most_bad_steps:
             return (f"the gradients of the last {self._most_bad_steps} steps had NaN or Inf",)
         return ()

@@ -2,6 +2,7 @@
 
 import collections
 import enum
+import statistics
 from collections.abc import Collection, Hashable, Mapping
 from typing import NamedTuple, TypeVar
 
@@ -27,6 +28,13 @@ class Transfer(NamedTuple):
     digest: int
     donors: list[int]
     receivers: list[int]
+    rivals: list[int]  # in a tie, the ranks with one of the most common states
+
+
+def rivals(values: Mapping[int, _Value]) -> list[int]:
+    """The ranks that have one of the most common values, if there are several such values."""
+    modes = statistics.multimode(values.values())
+    return [rank for rank, value in values.items() if value in modes and len(modes) > 1]
 
 
 def prevailing(values: Mapping[int, _Value], returned: Collection[int]) -> _Value:
@@ -54,7 +62,7 @@ def plan(
         common = prevailing(votes, returned)
         donors = sorted((r for r in votes if votes[r] == common), key=lambda r: r in returned)
         receivers = [rank for rank in theirs if theirs[rank] != common]
-        transfers.append(Transfer(common, donors[:MOST_DONORS], receivers))
+        transfers.append(Transfer(common, donors[:MOST_DONORS], receivers, rivals(votes)))
     return transfers
 
 

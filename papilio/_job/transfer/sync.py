@@ -2,7 +2,7 @@
 
 import collections
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import NamedTuple, NoReturn
 
 import torch
@@ -27,12 +27,17 @@ class _Holding(NamedTuple):
 
 
 def synchronize(
-    membership: Membership, replica: Replica, lacks: bool = False, is_suspect: bool = False
+    membership: Membership,
+    replica: Replica,
+    lacks: bool = False,
+    is_suspect: bool = False,
+    on_tie: Callable[[list[list[int]]], None] = lambda rivals: None,
 ) -> bool:
     """A collective: ranks that lack the state, or have another one than most, receive it.
 
     Returns whether this rank did. Donors serve their live tensors while they wait in the next
-    gather, in which the coordinator can still evict a receiver that freezes.
+    gather, in which the coordinator can still evict a receiver that freezes. If states are equally
+    common, all members first call ``on_tie`` with the rivals for each shard.
     """
     replica.reshard()
     layout = membership.layout
@@ -90,7 +95,9 @@ def synchronize(
             if transfer.receivers and doubts[transfer.donors[0]] == Doubt.NOT_FINITE:
                 cause = f"no member has a finite state{f' ({damage})' if damage else ''}"
                 raise stopped(membership.rank, replica.position, cause)
-        common, donors, receivers = transfers[shard]
+        common, donors, receivers, _ = transfers[shard]
+        if likeness == Likeness.EQUAL and any(one.rivals for one in transfers):
+            on_tie([one.rivals for one in transfers])
         attempts.update(receivers)
         membership.expel(rank for rank in table.miners if attempts[rank] > _TRIES)
         if drifted := [rank for rank in receivers if table.everyone[rank].digest != LACKS]:

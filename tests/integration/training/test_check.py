@@ -129,6 +129,63 @@ result = [updates(optimizer), papilio.stats()["bans"], weights(model), job.state
         assert first[:3] == odd[:3] and odd[:2] == [60, 0] and 1 <= odd[3] <= 5
 
 
+TIED = """
+import pytest
+for step in range(8):
+    train(model, optimizer, step)
+expected = weights(model)
+del model, optimizer
+def run(damages):
+    model, optimizer = usual()
+    job = papilio.attach(model, optimizer, checkpoint={folder!r}, save_every=3)
+    try:
+        for step in job.steps(8):
+            train(model, optimizer, step)
+            if damages and (rank, step) == (0, {step}):
+                bias = model.module[0].bias
+                {fault}
+    finally:
+        job.close()
+    return weights(model)
+with pytest.raises(papilio.Diverged, match=r"ranks .0, 1. have different states.*step-3"):
+    run(damages=True)
+assert run(damages=False) == expected
+"""
+
+
+@pytest.mark.parametrize(
+    ("step", "fault"),
+    [
+        (3, "bias.data.add_(0.1)"),
+        (5, "bias.data.add_(0.1)"),  # the save precedes the next check
+        (5, "optimizer.state[bias]['exp_avg'].add_(1); bias.data.mul_(1 + 1e-6)"),
+    ],
+    ids=["in a step", "before a save", "in the optimizer"],
+)
+def test_two_ranks_that_differ_stop_and_resume_from_the_checkpoint(step, fault, tmp_path):
+    with Cluster(2) as ranks:
+        ranks.run(PREAMBLE + TIED.format(folder=str(tmp_path), step=step, fault=fault))
+
+
+def test_two_ranks_may_differ_at_the_start_and_by_rounding():
+    source = """
+model.module[0].bias.data.add_(rank)
+first = torch.optim.AdamW(model.module[0].parameters(), 0.01)
+second = torch.optim.AdamW(model.module[2].parameters(), 0.01)
+job = papilio.attach(model, [first, second])
+for step in job.steps(9):
+    second.zero_grad()
+    train(model, first, step)
+    second.step()
+    for parameter in model.parameters() if rank else []:
+        parameter.data.mul_(1 + 1e-6)
+result = [weights(model), updates(second), job.states_received > 1]
+"""
+    with Cluster(2) as ranks:
+        one, other = ranks.run(PREAMBLE + source)
+        assert one[0] == other[0] and other[1:] == [8, True]
+
+
 def test_a_rank_that_keeps_diverging_ends_with_the_difference():
     source = """
 job = papilio.attach(model, optimizer)

@@ -69,3 +69,11 @@ def test_of_two_replicas_the_damaged_one_is_repaired(norm, tolerance):
     rows = {0: Row(norm, 0, 1, 7), 1: Row(1.0, 0, 2, 7)}
     evidence = {0: Evidence(True, tolerance, [9.0]), 1: Evidence(True, 0.1, [0.0])}
     assert judge.judge(rows, evidence, ()).repair == {0}
+
+
+def test_of_two_replicas_an_excluded_one_is_repaired():
+    judge = Judge(1000.0, count=10, peak=1.0, excluded={0: 4})
+    rows = {0: Row(1.0, 0, 1, 7), 1: Row(1.0, 0, 2, 7)}
+    evidence = {0: Evidence(False, 0.1, [9.0]), 1: Evidence(False, 0.1, [0.0])}
+    verdict = judge.judge(rows, evidence, ())
+    assert verdict.repair == {0} and not verdict.rivals
