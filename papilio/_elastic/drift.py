@@ -1,45 +1,73 @@
-"""Notices objects that the job treats as equal on all members, although they differ.
+"""Finds objects that the job treats as equal on all members, although they differ.
 
 The job cannot know whose copy is right. An object may have changed only on the leader, which the
 others should then follow, or a returned rank may have updated it at other steps than the rest.
 """
 
 import json
+import pathlib
+import zlib
+from typing import Any
 
 import torch
 
+from papilio._job.checkpoints.checkpoints import Checkpoints
+from papilio._job.checks.norms import Sketch, sketch
 from papilio._job.job import Job
-from papilio._state import companions
+from papilio._job.saver import Saver
+from papilio._state import companions, finite
+from papilio._state.records import Position
+from papilio._state.replica import Replica
+
+REMEDY = (
+    "Update it on all ranks, at steps that depend on job.step. Keep what only the leader knows in "
+    "job.values, and pass what each rank owns in `local`"
+)
 
 
-def _digests(job: Job) -> dict[str, int]:
-    """The check compares what a scheduler sets. Buffers, such as running means, may differ."""
-    replica = job.replica
-    digests = {}
-    for name, thing in replica.things.items():
-        if name in replica.per_rank or companions.is_scheduler(thing):
-            continue
-        if isinstance(thing, torch.nn.Module):
-            digests[name] = replica.snapshot({}, parameters=list(thing.parameters())).digest()
-        else:
-            digests[name] = replica.snapshot({name: thing}).digest()
-    return digests
-
-
-def report_drift(job: Job) -> None:
-    """A collective."""
-    texts = job.group.gather_bytes(json.dumps(_digests(job)).encode(), limit=0).validators
-    ranks = [
-        rank for rank in job.membership.layout.counterparts_of(job.group.rank) if rank in texts
+def _summary(replica: Replica, thing: Any) -> list:
+    """Running statistics differ by design. In a plain object, only their shapes identify them."""
+    is_module = isinstance(thing, torch.nn.Module)
+    state = replica.snapshot(
+        {}, state=list(thing.parameters()) if is_module else thing.state_dict()
+    )
+    ignored = () if is_module else {buffer.shape for buffer in replica.model.buffers()}
+    return [
+        zlib.crc32(state.description()),
+        *sketch(t for t in state.tensors if t.shape not in ignored),
     ]
-    if not job.joined or ranks[:1] != [job.group.rank]:
-        return
-    rows = {rank: json.loads(texts[rank] or "{}") for rank in ranks}
-    for name, digest in rows[ranks[0]].items():
-        if others := [rank for rank, row in rows.items() if row.get(name, digest) != digest]:
-            job.replica.say_once(
-                f"the {name.rpartition('_')[0]} of rank {', '.join(map(str, others))} differs from "
-                f"that of rank {ranks[0]}, although checkpoints and returning ranks get only one "
-                "of them. Update it on all ranks, at steps that depend on job.step. Keep what only "
-                "the leader knows in job.values, and pass what each rank owns in `local`"
-            )
+
+
+def find_drift(job: Job) -> dict[int, str]:
+    """A collective. Describes each validator that differs from its lowest counterpart."""
+    own = {
+        name: _summary(job.replica, thing)
+        for name, thing in job.replica.things.items()
+        if not (name in job.replica.per_rank or companions.is_scheduler(thing))  # see the check
+    }
+    texts = job.group.gather_bytes(json.dumps(own).encode(), limit=0).validators
+    rows = {rank: json.loads(text or "{}") for rank, text in texts.items()}
+    found = {}
+    for rank, row in rows.items():
+        first = next(one for one in job.membership.layout.counterparts_of(rank) if one in rows)
+        for name in sorted(row.keys() & rows[first].keys()):
+            ours, theirs = row[name], rows[first][name]
+            if ours[0] != theirs[0] or Sketch(*ours[1:]).differs(Sketch(*theirs[1:])):
+                kind = name.rpartition("_")[0]
+                found[rank] = f"the {kind} of rank {rank} differs from that of rank {first}"
+    return found
+
+
+class DriftSaver(Saver):
+    """Stops a job whose objects differ. It saves first, so that no training is lost."""
+
+    drift = ""  # what the latest comparison has found
+
+    def _write(
+        self, checkpoints: Checkpoints, position: Position, waits: bool
+    ) -> pathlib.Path | None:
+        path = super()._write(checkpoints, position, waits or bool(self.drift))
+        if path and self.drift:
+            cause = f"{self.drift}, and the checkpoint of this step has only one of them"
+            raise finite.stopped(self._job.group.rank, self._job.position, cause, REMEDY)
+        return path

@@ -9,7 +9,7 @@ from papilio._elastic.copies import Copies
 from papilio._elastic.counterparts import Counterparts
 from papilio._elastic.dealer import Progress
 from papilio._elastic.departures import Departures
-from papilio._elastic.drift import report_drift
+from papilio._elastic.drift import REMEDY, DriftSaver, find_drift
 from papilio._elastic.schedules import Schedules
 from papilio._elastic.skipped_steps import SkippedSteps
 from papilio._elastic.stragglers import Stragglers
@@ -44,6 +44,7 @@ class SyncTraining:
         self.batch_check = BatchCheck(job)
         self.gradients = Gradients(self._on_backward)
         self.loop = Loop(job, self.gradients, self._equalize)
+        self.loop.saver = self._saver = DriftSaver(job, self._equalize)
         self.stragglers = Stragglers(membership, self.gradients, job.settings.busy_timeout)
         self.check = Check(membership, replica, job.settings.norm_limit)
         # Checkpoints of a model that may have diverged must not displace the earlier ones.
@@ -320,6 +321,9 @@ class SyncTraining:
             replica.classify(job.membership.gather(replica.fingerprints()).validators)
         if job.local_steps == 1:
             self._counterparts.compare_buffers()
+            # An EMA that was copied before DDP's broadcast would differ for the whole run.
+            if job.checkpoints and not replica.in_ddp_join:
+                self.check.request_repair(self._find_drift())
         if self._replicas and job.membership.joined:
             self._copies.on_step()
         job.membership.followers.discover(late=job.warmed_up)
@@ -356,13 +360,15 @@ class SyncTraining:
         self.stragglers.too_slow = False
         self.stragglers.restart_clock()
 
+    def _find_drift(self) -> dict[int, str]:
+        are_equal = self.gradients.measures and self._per_rank.likeness == Likeness.EQUAL
+        return find_drift(self.job) if are_equal and self.job.position.step > 0 else {}
+
     def compare_objects(self) -> None:
         """A collective. The check covers only the model and the optimizers."""
-        is_equal = self._per_rank.likeness == Likeness.EQUAL
-        # An EMA that precedes DDP's broadcast differs until its first update.
-        has_trained = self.job.position.step > 0
-        if self.gradients.measures and is_equal and has_trained and self._membership.joined:
-            report_drift(self.job)
+        self._saver.drift = drift = next(iter(self._find_drift().values()), "")
+        if drift and self._membership.rank == self._membership.members[0]:
+            self._replica.say_once(f"{drift}, but a returning rank gets only one of them. {REMEDY}")
 
     def _equalize(self) -> None:
         """A collective that compares everything, before the state is saved or handed back."""

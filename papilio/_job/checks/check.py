@@ -3,6 +3,7 @@
 import dataclasses
 import math
 import zlib
+from collections.abc import Collection
 from typing import Any
 
 import torch
@@ -137,6 +138,11 @@ class Check:
     def compare_everything(self) -> None:
         """Call it on all members. The next ``repair()`` then compares their whole state."""
         self.rules.due.resync = True
+
+    def request_repair(self, ranks: Collection[int]) -> None:
+        """Call it on all members. In the next ``repair()``, these ranks take over the state."""
+        firsts = {self._membership.layout.replica_of[rank][0] for rank in ranks}
+        self.rules.due.add(Verdict(resync=bool(ranks), repair=firsts))
 
     def repair(self) -> bool:
         """A collective between two steps. Returns whether this rank took over the state."""

@@ -107,7 +107,8 @@ def sketch(tensors: Iterable[torch.Tensor], rounding: float = 1e-4) -> Sketch:
     sums, tolerance = torch.zeros(_SUMS, dtype=torch.float64, device="cpu"), 0.0
     for part in (part for tensor in tensors for part in subclasses.plain(tensor.detach())):
         values = (torch.view_as_real(part) if part.is_complex() else part).flatten()
-        values = values.double() if values.is_cpu else values.float()
+        on_device = values.is_floating_point() and not values.is_cpu  # integers need exact sums
+        values = values.float() if on_device else values.cpu().double()
         padded = torch.nn.functional.pad(values, (0, -len(values) % _SUMS))
         sums += padded.view(-1, _SUMS).sum(0).cpu()
         if part.is_floating_point() or part.is_complex():

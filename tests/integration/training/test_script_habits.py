@@ -186,6 +186,60 @@ def test_an_object_that_differs_between_members_is_named(on_all_ranks):
         assert ("the Linear of rank 1 differs" in "".join(ranks[0].errors)) != on_all_ranks
 
 
+class Shadow:
+    """An EMA of all tensors of a model, which is no module."""
+
+    def __init__(self, net):
+        self.tensors = [one.clone() for one in net.state_dict().values() if one.is_floating_point()]
+
+    def state_dict(self):
+        return {"tensors": self.tensors}
+
+    def load_state_dict(self, state):
+        self.tensors = state["tensors"]
+
+    def update_parameters(self, net):
+        for own, new in zip(self.tensors, Shadow(net).tensors, strict=True):
+            own.lerp_(new, 0.5).mul_(1 + 1e-6 * dist.get_rank())  # hosts may round differently
+
+
+def save_emas(folder, total, stale=None):
+    """The EMAs begin with other weights on each rank, and have running statistics."""
+    torch.manual_seed(dist.get_rank())
+    net = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.BatchNorm1d(4))
+    emas = [torch.optim.swa_utils.AveragedModel(net, use_buffers=True), Shadow(net)]
+    model = torch.nn.parallel.DistributedDataParallel(net)
+    optimizer = torch.optim.SGD(net.parameters(), 0.1)
+    job = papilio.attach(model, optimizer, *emas, checkpoint=folder, save_every=4)
+    first, error = job.step, ""
+    try:
+        for step in job.steps(total):
+            optimizer.zero_grad()
+            (model(torch.randn(8, 4)) - torch.randn(8, 4)).square().mean().backward()
+            optimizer.step()
+            for ema in emas:
+                if dist.get_rank() == 0 or step < 2 or type(ema).__name__ != stale:
+                    ema.update_parameters(net)
+    except papilio.Diverged as raised:
+        error = str(raised)
+    job.close()
+    return first, job.step, error
+
+
+@pytest.mark.parametrize(("stale", "total", "stop"), [("AveragedModel", 9, 4), ("Shadow", 3, 3)])
+def test_a_job_whose_emas_differ_saves_and_stops(stale, total, stop, tmp_path):
+    with Cluster(2) as ranks:
+        for _, last, error in ranks.apply(save_emas, str(tmp_path), total, stale):
+            assert last == stop and f"the {stale} of rank 1 differs" in error
+    with Cluster(2) as ranks:
+        assert ranks.apply(save_emas, str(tmp_path), 9) == [[stop, 9, ""]] * 2
+
+
+def test_emas_may_differ_at_the_start_by_rounding_and_in_their_statistics(tmp_path):
+    with Cluster(2) as ranks:
+        assert ranks.apply(save_emas, str(tmp_path), 9) == [[0, 9, ""]] * 2
+
+
 def work_between_steps(sign):
     model, optimizer = new_training()
     job = papilio.attach(model, optimizer)
