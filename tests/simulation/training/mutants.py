@@ -7,8 +7,10 @@ import pkgutil
 import textwrap
 
 import deadly_job
+import drawn_steps
 import mined_job
 import simulated_job
+import spoiled_job
 import unfreezing_job
 from mined_plan import Ending, Event, Loss, plan_of
 
@@ -43,6 +45,36 @@ MUTANTS = {
     "latecomers get the ledger": (
         "_ledger.ledger:Ledger.catch_up", "self._agreement.catch_up()", "False", "the last line",
     ),
+}  # fmt: skip
+
+
+_RULES = "_job.checks.step_rules:"
+_DECIDE, _ALIKE, _STOP = (
+    f"{_RULES}StepRules.{name}" for name in ("decide", "_averaged_alike", "_why_stop")
+)
+# The same for the verdict on a synchronous step.
+STEP_MUTANTS = {
+    "no data": (_DECIDE, "skips.add(Skip.NO_DATA)", "pass", "no data is applied"),
+    "some data": (_DECIDE, "all(one.has_no_data", "any(one.has_no_data", "own skip costs"),
+    "late skip": (f"{_RULES}cost_of_skips", "TOO_LATE in", "-9 in", "late skip is applied"),
+    "partial skip": (f"{_RULES}cost_of_skips", "if is_partial", "if False", "partial skip is"),
+    "batches": (_DECIDE, "skips.add(Skip.BATCHES)", "pass", "batches is applied"),
+    "substitute": (_DECIDE, "skips.add(Skip.SUBSTITUTE)", "pass", "substitute is applied"),
+    "check": (_DECIDE, "skips.add(Skip.CHECK)", "pass", "is applied"),
+    "miners": (_DECIDE, "table.validators", "table.everyone", "lie stops"),
+    "slow ranks": (_DECIDE, "- facts.members", "- everyone.keys()", "wrong ranks leave"),
+    "SIGTERM": (_DECIDE, "any(one.terminates", "all(one.terminates", "SIGTERM"),
+    "one average": (_ALIKE, "== UNIFORM", "!= IDLE", "mixed"),
+    "equal replicas": (_ALIKE, "row == active[0]", "True", "other replicas is applied"),
+    "lost replicas": (_ALIKE, "facts.averaged <= allowed", "True", "replica is applied"),
+    "banned replicas": (_ALIKE, "expand(facts.banned)", "expand(())", "banned replica is applied"),
+    "frozen stages": (_ALIKE, "row.state != IDLE", "True", "idle costs"),
+    "bans": (f"{_RULES}StepRules.excluded", ", *banned", "", "a banned replica counts"),
+    "repairs": (f"{_RULES}StepRules._check", "self.due.add(verdict)", "pass", "weights repairs"),
+    "continue": (_STOP, "> least", "< least", "streak of continue"),
+    "changing replicas": (_STOP, ">= _MOST_DISCARDED", "< 0", "streak of mixed"),
+    "bad steps": (_STOP, "facts.updates", "False", "streak of nan"),
+    "ties": (_STOP, "if check.rivals", "if False", "decided by a guess"),
 }  # fmt: skip
 
 
@@ -167,6 +199,21 @@ def _disabled(name, old, new):
 def first_failure(rule):
     with simulated_job.fakes(), _disabled(*MUTANTS[rule][:3]):
         return simulated_job.simulate(range(2000))[0]
+
+
+def first_failure_of_step(rule):
+    with _disabled(*STEP_MUTANTS[rule][:3]):
+        return drawn_steps.simulate(range(40))[0]
+
+
+def spoiled_jobs_with_and_without_skips(seeds):
+    """Returns the outcome of these jobs, and their first failure without each kind of skip."""
+    without = []
+    with simulated_job.fakes():
+        for rule in "check", "substitute":
+            with _disabled(*STEP_MUTANTS[rule][:3]):
+                without.append(spoiled_job.simulate(seeds)[0])
+        return spoiled_job.simulate(seeds), without
 
 
 def first_failure_of_pay(rule):
