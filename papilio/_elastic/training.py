@@ -10,6 +10,7 @@ from papilio._elastic.counterparts import Counterparts
 from papilio._elastic.dealer import Progress
 from papilio._elastic.departures import Departures
 from papilio._elastic.drift import REMEDY, DriftSaver, find_drift
+from papilio._elastic.outside_saves import OutsideSaves
 from papilio._elastic.schedules import Schedules
 from papilio._elastic.skipped_steps import SkippedSteps
 from papilio._elastic.stragglers import Stragglers
@@ -41,6 +42,7 @@ class SyncTraining:
         self._replicas = membership if isinstance(membership, ReplicaMembership) else None
         self._counterparts = Counterparts(job)
         self._copies = Copies(job)
+        self._outside_saves = OutsideSaves(job)
         self.batch_check = BatchCheck(job)
         self.gradients = Gradients(self._on_backward)
         self.loop = Loop(job, self.gradients, self._equalize)
@@ -79,6 +81,8 @@ class SyncTraining:
 
     def begin(self) -> None:
         job, settings = self.job, self.job.settings
+        if not job.membership.was_member:
+            self._outside_saves.watch()
         job.open_accounts()
         if job.accounts:
             terms = Terms(settings.audit, settings.samples, settings.check)
@@ -103,6 +107,7 @@ class SyncTraining:
         self._per_rank.close()
         self._substitutes.close()
         self._pipelines.close()
+        self._outside_saves.close()
         self._hooks.close()
         self.stragglers.close()
         self.gradients.close()
@@ -339,7 +344,9 @@ class SyncTraining:
         return 2 + any(ddp.static_graph for ddp in self._replica.wrappers)
 
     def boundary(self, place: str) -> bool:
-        return self.job.boundary(place, self._repair)
+        if not (in_place := self.job.boundary(place, self._repair)):
+            self._outside_saves.watch()
+        return in_place
 
     def await_members_at_save(self) -> None:
         """A collective. Replicas average in other groups, where one that trains on would wait."""
