@@ -3,25 +3,27 @@
 import dataclasses
 import math
 import zlib
+from collections.abc import Collection
 from typing import Any
 
 import torch
 
 from papilio._backend.group.table import Table
 from papilio._errors import Diverged
-from papilio._job.checks.judge import Evidence, Judge, Row
-from papilio._job.checks.norms import norm_of_gradients
+from papilio._job.checks.judge import Evidence, Judge, Row, Verdict
+from papilio._job.checks.norms import norm_of_gradients, sketch
+from papilio._job.checks.step_rules import Report, StepRules, undecidable
 from papilio._job.transfer.sync import synchronize
 from papilio._membership.membership import Membership
 from papilio._state import finite, modules, subclasses
 from papilio._state.checksum import checksum, pending_checksum, read
+from papilio._state.parts import OptimizerPart
 from papilio._state.records import Record
 from papilio._state.replica import Replica
 
 _WINDOWS = 64
 _SMALLEST_WINDOW = 1 << 14  # elements
-_SKETCH = 13  # sums
-_ROUNDING = 1e-4  # relative, for float32 and float64
+_ROUNDING_OF_OPTIMIZERS = 1e-2  # relative
 _SPOILED_NORM = 1e15  # a float32 sum of squares overflows a little above this
 _MOST_REPAIRS, _REPAIRS_FORGOTTEN = 2, 10_000  # steps
 
@@ -69,32 +71,6 @@ class _Windows:
         ]
 
 
-def _sketch(window: list[torch.Tensor]) -> tuple[float, list[float]]:
-    """Returns a tolerance, and sums whose distance estimates the distance of windows."""
-    sums, tolerance = torch.zeros(_SKETCH, dtype=torch.float64, device="cpu"), 0.0
-    for part in window:
-        values = (torch.view_as_real(part) if part.is_complex() else part).cpu().double().flatten()
-        sums += (
-            torch.nn.functional.pad(values, (0, -len(values) % _SKETCH)).view(-1, _SKETCH).sum(0)
-        )
-        if part.is_floating_point() or part.is_complex():
-            error = max(_ROUNDING, 4 * torch.finfo(part.dtype).eps) * values.norm().item()
-            tolerance = math.hypot(tolerance, error)
-    return tolerance, sums.tolist()
-
-
-def _row_of_replica(shards: list[Row]) -> Row:
-    norms, scales, weights, settings = zip(*shards, strict=True)
-    norm = math.hypot(*norms) if min(norms) >= 0 else -1.0
-    return Row(norm, scales[0], hash(weights), hash(settings))
-
-
-def _evidence_of_replica(shards: list[Evidence]) -> Evidence:
-    tolerance = math.hypot(*(one.tolerance for one in shards))
-    sketch = [value for one in shards for value in one.sketch]
-    return Evidence(any(one.spoiled for one in shards), tolerance, sketch)
-
-
 @dataclasses.dataclass
 class _OwnBans(Record):
     """The check lifts only the bans that it has imposed, and never the user's."""
@@ -103,26 +79,23 @@ class _OwnBans(Record):
 
 
 class Check:
-    """The judge compares replicas, and knows a sharded one by its first rank."""
-
     def __init__(self, membership: Membership, replica: Replica, norm_limit: float) -> None:
         self.judge = Judge(norm_limit)
-        self.clipped = False  # reducers bound each gradient, and drop those that are not finite
+        self.rules = StepRules(membership.layout, self.judge, finite.MOST_BAD_STEPS)
+        self.rules.may_drift = membership.group.option("mode") == "bounded"
         self._membership = membership
         self._replica = replica
         self._bans = _OwnBans()
         self._windows: _Windows | None = None
-        self._resync = self._lacks = self._diverged = self._is_suspect = False
-        self._has_overflow = False  # on any rank, since the last repair
         self._repairs: list[int] = []  # the steps at which this rank had diverged
         replica.runtime |= {"judge": self.judge, "bans": self._bans}
 
-    def _window(self) -> list[torch.Tensor]:
+    def _window(self, whole: bool = False) -> list[torch.Tensor]:
         if self._windows is None:
             self._replica.reshard()
             models = self._replica.wrappers or [self._replica.model]
             self._windows = _Windows([t for one in models for t in _weights_of(one).values()])
-        return self._windows.at(self.judge.count)
+        return self._windows.at(0 if whole else self.judge.count)
 
     def row(self, norm: float | torch.Tensor, scaler: Any) -> Row:
         """This is the step's only wait for the GPU."""
@@ -131,40 +104,29 @@ class Check:
         norm, scale, weights = read([norm, scale, pending_checksum(self._window())])
         return Row(norm / (scale or 1), scale, int(weights), zlib.crc32(settings))
 
-    def decide(self, table: Table[Row], scaler: Any) -> bool:
-        """A collective. Returns True if the step must be skipped."""
-        membership, layout = self._membership, self._membership.layout
-        rows = {r: _row_of_replica(one) for r, one in layout.by_replica(table.everyone).items()}
-        evidence = {}
-        if self.judge.needs_evidence(rows):
-            norm = norm_of_gradients(self._replica.parameters())
-            # A NaN that the reducers have dropped calls for a repair all the same. And
-            # clip_grad_norm_() turns a gradient whose norm overflows into zeros.
-            has_overflow = any(row.norm == math.inf for row in rows.values())
-            is_hidden = has_overflow and not scaler and (self.clipped or norm == 0)
-            spoiled = norm > _SPOILED_NORM or is_hidden
-            more = membership.group.gather(Evidence(spoiled, *_sketch(self._window()))).everyone
-            evidence = {r: _evidence_of_replica(one) for r, one in layout.by_replica(more).items()}
-        if not membership.joined:
-            return False
-        verdict = self.judge.judge(rows, evidence, membership.returned, table.miners, self.clipped)
+    def evidence(self, table: Table[Report], scaler: Any) -> dict[int, Evidence]:
+        """A collective if the rows are suspicious."""
+        rows = self.rules.rows(table)
+        if not (rows and self.judge.needs_evidence(rows)):
+            return {}
+        norm = norm_of_gradients(self._replica.parameters())
+        # A NaN that the reducers have dropped calls for a repair all the same. And
+        # clip_grad_norm_() turns a gradient whose norm overflows into zeros.
+        has_overflow = any(row.norm == math.inf for row in rows.values())
+        is_hidden = has_overflow and not scaler and (self.rules.clipped or norm == 0)
+        spoiled = norm > _SPOILED_NORM or is_hidden
+        return self._membership.group.gather(Evidence(spoiled, *sketch(self._window()))).everyone
+
+    def carry_out(self, verdict: Verdict, scaler: Any) -> None:
+        membership = self._membership
         outcome = "is skipped" if verdict.skip else "is applied"
         for finding in verdict.findings:
-            message = finding.describe("the replica of rank" if layout.sharded else "rank")
-            membership.say(f"{message}; step {self._replica.position.step} {outcome}")
+            who = "the replica of rank" if membership.layout.sharded else "rank"
+            membership.say(f"{finding.describe(who)}; step {self._replica.position.step} {outcome}")
         if verdict.scale is not None:
             scaler._scale.fill_(verdict.scale)
-        self._update_bans()
-        self._resync |= verdict.resync
-        self._has_overflow |= any(row.norm == math.inf for row in rows.values())
-        self._lacks |= membership.rank in layout.expand(verdict.repair)
-        self._diverged |= membership.rank in layout.expand(verdict.diverged)
-        self._is_suspect |= membership.rank in layout.expand(verdict.culprits)
-        return verdict.skip
-
-    def _update_bans(self) -> None:
-        group = self._membership.group
-        excluded = self._membership.layout.expand(self.judge.excluded)
+        group = membership.group
+        excluded = membership.layout.expand(self.judge.excluded)
         for rank in self._bans.ranks - excluded:
             group.unban(rank)
             self._bans.ranks.remove(rank)
@@ -175,27 +137,48 @@ class Check:
 
     def compare_everything(self) -> None:
         """Call it on all members. The next ``repair()`` then compares their whole state."""
-        self._resync = True
+        self.rules.due.resync = True
+
+    def request_repair(self, ranks: Collection[int]) -> None:
+        """Call it on all members. In the next ``repair()``, these ranks take over the state."""
+        firsts = {self._membership.layout.replica_of[rank][0] for rank in ranks}
+        self.rules.due.add(Verdict(resync=bool(ranks), repair=firsts))
 
     def repair(self) -> bool:
         """A collective between two steps. Returns whether this rank took over the state."""
-        resync, lacks, diverged = self._resync, self._lacks, self._diverged
-        is_suspect = self._is_suspect
-        self._resync = self._lacks = self._diverged = self._is_suspect = False
-        has_overflow, self._has_overflow = self._has_overflow, False
+        membership = self._membership
+        due, self.rules.due = self.rules.due, Verdict()
         # A GradScaler or an exclusion deals with the gradient, but not with the running statistics.
-        if has_overflow and not resync and self._membership.joined:
+        if due.has_overflow and not due.resync:
             has_nan = finite.buffers_have_nan(self._replica.model)
-            resync = any(self._membership.group.gather(has_nan).validators.values())
-        if not resync or not self._membership.joined:
+            due.resync = any(membership.group.gather(has_nan).validators.values())
+        if not due.resync or not membership.joined:
             return False
+        first = membership.layout.replica_of[membership.rank][0]
+        lacks, diverged = first in due.repair, first in due.diverged
         before = self._inventory() if diverged else {}
         lacks |= self._needs_buffers(lacks)
-        received = synchronize(self._membership, self._replica, lacks, is_suspect)
+        received = synchronize(membership, self._replica, lacks, first in due.culprits, self.on_tie)
         self._windows = None  # a quantized layer may have replaced its scales
         if received and diverged:
             self._report(before)
         return received
+
+    def on_tie(self, rivals: list[list[int]]) -> None:
+        """A collective. Raises Diverged unless the rivals' states differ only by rounding."""
+        replica, group = self._replica, self._membership.group
+        own = [sketch([]), sketch([])]
+        if self.judge.count and not self.rules.may_drift:
+            parts = {n: one for n, one in replica.parts().items() if isinstance(one, OptimizerPart)}
+            state = (
+                t for t in replica.snapshot(parts).tensors if t.dim() and t.is_floating_point()
+            )
+            own = [sketch(self._window(whole=True)), sketch(state, _ROUNDING_OF_OPTIMIZERS)]
+        for table in [group.gather(one).everyone for one in own]:
+            for ranks in rivals:
+                sketches = [table[rank] for rank in ranks if rank in table]
+                if any(sketches[0].differs(one) for one in sketches):
+                    raise finite.stopped(group.rank, replica.position, *undecidable(ranks))
 
     def _needs_buffers(self, lacks: bool) -> bool:
         """A collective. A bad batch ruins running statistics, although its step is skipped."""
