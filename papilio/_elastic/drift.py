@@ -5,18 +5,14 @@ others should then follow, or a returned rank may have updated it at other steps
 """
 
 import json
-import pathlib
 import zlib
 from typing import Any
 
 import torch
 
-from papilio._job.checkpoints.checkpoints import Checkpoints
 from papilio._job.checks.norms import Sketch, sketch
 from papilio._job.job import Job
-from papilio._job.saver import Saver
-from papilio._state import companions, finite
-from papilio._state.records import Position
+from papilio._state import companions
 from papilio._state.replica import Replica
 
 REMEDY = (
@@ -56,18 +52,3 @@ def find_drift(job: Job) -> dict[int, str]:
                 kind = name.rpartition("_")[0]
                 found[rank] = f"the {kind} of rank {rank} differs from that of rank {first}"
     return found
-
-
-class DriftSaver(Saver):
-    """Stops a job whose objects differ. It saves first, so that no training is lost."""
-
-    drift = ""  # what the latest comparison has found
-
-    def _write(
-        self, checkpoints: Checkpoints, position: Position, waits: bool
-    ) -> pathlib.Path | None:
-        path = super()._write(checkpoints, position, waits or bool(self.drift))
-        if path and self.drift:
-            cause = f"{self.drift}, and the checkpoint of this step has only one of them"
-            raise finite.stopped(self._job.group.rank, self._job.position, cause, REMEDY)
-        return path

@@ -9,7 +9,7 @@ from papilio._elastic.copies import Copies
 from papilio._elastic.counterparts import Counterparts
 from papilio._elastic.dealer import Progress
 from papilio._elastic.departures import Departures
-from papilio._elastic.drift import REMEDY, DriftSaver, find_drift
+from papilio._elastic.drift import REMEDY, find_drift
 from papilio._elastic.outside_saves import OutsideSaves
 from papilio._elastic.schedules import Schedules
 from papilio._elastic.skipped_steps import SkippedSteps
@@ -46,7 +46,6 @@ class SyncTraining:
         self.batch_check = BatchCheck(job)
         self.gradients = Gradients(self._on_backward)
         self.loop = Loop(job, self.gradients, self._equalize)
-        self.loop.saver = self._saver = DriftSaver(job, self._equalize)
         self.stragglers = Stragglers(membership, self.gradients, job.settings.busy_timeout)
         self.check = Check(membership, replica, job.settings.norm_limit)
         # Checkpoints of a model that may have diverged must not displace the earlier ones.
@@ -372,7 +371,9 @@ class SyncTraining:
 
     def compare_objects(self) -> None:
         """A collective. The check covers only the model and the optimizers."""
-        self._saver.drift = drift = next(iter(self._find_drift().values()), "")
+        drift = next(iter(self._find_drift().values()), "")
+        cause = f"{drift}, and the checkpoint of this step has only one of them"
+        self.loop.saver.stop = (cause, REMEDY) if drift else ()
         if drift and self._membership.rank == self._membership.members[0]:
             self._replica.say_once(f"{drift}, but a returning rank gets only one of them. {REMEDY}")
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from papilio._errors import CheckpointError
 from papilio._job.checkpoints.checkpoints import Checkpoints
 from papilio._job.job import Job
+from papilio._state import finite
 from papilio._state.records import Position
 
 # Of busy_timeout. A rank gives up a write that hangs before the others give up that rank.
@@ -16,6 +17,7 @@ _MOST_FAILURES = 3  # saves in a row
 class Saver:
     def __init__(self, job: Job, equalize: Callable[[], None]) -> None:
         self.postpones: Callable[[], bool] = lambda: False  # the same on all members
+        self.stop: tuple[str, ...] = ()  # why the job ends after its next save, and the remedy
         self._job = job
         self._equalize = equalize
         self._saved: tuple | None = None  # what an early save has seen
@@ -61,7 +63,10 @@ class Saver:
     ) -> pathlib.Path | None:
         job = self._job
         with job.replica.saving(writes=job.group.rank not in job.group.miners()):
-            return checkpoints.save(position, None if waits else _STALL * job.hangs.limit)
+            limit = None if waits or self.stop else _STALL * job.hangs.limit
+            if (path := checkpoints.save(position, limit)) and self.stop:
+                raise finite.stopped(job.group.rank, job.position, *self.stop)
+        return path
 
     def save_or_log(self, waits: bool = True) -> None:
         try:

@@ -332,5 +332,5 @@ for step in range(5):
     result += [step] * (rank == 0 and weights(model) == before)
 result = [result, job.step, job.states_received]
 """
-    with Cluster(2) as ranks:
-        assert ranks.run(PREAMBLE + source) == [[[2], 5, 0], [[], 5, 1]]
+    with Cluster(3) as ranks:
+        assert ranks.run(PREAMBLE + source) == [[[2], 5, 0], [[], 5, 1], [[], 5, 0]]
