@@ -1,7 +1,6 @@
 """Finds out whether counterparts hold equal tensors, before the job relies on that."""
 
 import itertools
-import json
 import math
 from typing import NamedTuple
 
@@ -59,11 +58,9 @@ class Counterparts:
         if self._buffers is None or self._replica.in_ddp_join:
             return
         own = self._buffers.checksums()
-        texts = self._group.gather_bytes(json.dumps(own).encode(), limit=0).validators
-        for rank in self._membership.layout.counterparts_of(self._group.rank):
-            if texts.get(rank):
-                different = own.items() ^ json.loads(texts[rank]).items()
-                self._buffers.keep_own({path for path, _ in different})
+        rows = self._group.gather_json(own)
+        for rank in rows.keys() & self._membership.layout.counterparts_of(self._group.rank):
+            self._buffers.keep_own({path for path, _ in own.items() ^ rows[rank].items()})
 
     def compare_gradients(self, own_norm: float | torch.Tensor) -> None:
         """A collective before each update. It examines the first ones, until one shows an average.

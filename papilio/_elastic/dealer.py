@@ -1,6 +1,5 @@
 """Loads this rank's batch of each round."""
 
-import json
 import os
 from collections.abc import Collection
 from typing import Any, NamedTuple
@@ -227,9 +226,8 @@ class Dealer:
         """A miner's state of a dataset is never loaded."""
         own = [[shard, at, state.hex()] for shard, (at, state) in self._marks.items()]
         self._marks = {}
-        table = self._membership.group.gather_bytes(json.dumps(own).encode(), limit=0)
-        for text in table.validators.values():
-            for shard, at, state in json.loads(text or "[]"):
+        for row in self._membership.group.gather_json(own).values():
+            for shard, at, state in row:
                 if shard in self._position.begun:
                     self._position.marks[shard] = (at, bytes.fromhex(state))
 

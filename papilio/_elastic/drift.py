@@ -4,7 +4,6 @@ The job cannot know whose copy is right. An object may have changed only on the 
 others should then follow, or a returned rank may have updated it at other steps than the rest.
 """
 
-import json
 import zlib
 from typing import Any
 
@@ -41,8 +40,7 @@ def find_drift(job: Job) -> dict[int, str]:
         for name, thing in job.replica.things.items()
         if not (name in job.replica.per_rank or companions.is_scheduler(thing))  # see the check
     }
-    texts = job.group.gather_bytes(json.dumps(own).encode(), limit=0).validators
-    rows = {rank: json.loads(text or "{}") for rank, text in texts.items()}
+    rows = job.group.gather_json(own)
     found = {}
     for rank, row in rows.items():
         first = next(one for one in job.membership.layout.counterparts_of(rank) if one in rows)

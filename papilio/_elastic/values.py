@@ -87,12 +87,10 @@ class Values(MutableMapping):
     def exchange(self) -> None:
         """A collective. The lowest rank prevails, and a miner's changes do not count."""
         self._current()  # so that a checkpoint has the changes of a lost member
-        own = json.dumps(self._changes).encode()
-        texts = self._job.group.gather_bytes(own, limit=0).validators
+        changes = self._job.group.gather_json(self._changes)
         if self._job.joined:
-            position = self._job.position
-            for rank in sorted(texts, reverse=True):
-                position.values = _applied(position.values, json.loads(texts[rank] or "{}"))
+            for rank in sorted(changes, reverse=True):
+                self._job.position.values = _applied(self._job.position.values, changes[rank])
             self._changes = {}
 
     def __getitem__(self, key: str) -> Any:

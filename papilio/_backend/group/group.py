@@ -1,6 +1,7 @@
 """A process group as the Python package sees it. It is the only way to the backend."""
 
 import contextlib
+import json
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, overload
 
@@ -243,6 +244,11 @@ class Group:
             return Table({self.rank: data}, table.miners)
         whole = (rank for rank in heads if rank in tails or rank not in longer)
         return Table({rank: heads[rank] + tails.get(rank, b"") for rank in whole}, table.miners)
+
+    def gather_json(self, value: Any) -> dict[int, Any]:
+        """Returns the validators' values, except None. A miner's value is never parsed."""
+        texts = self.gather_bytes(b"" if value is None else json.dumps(value).encode(), limit=0)
+        return {rank: json.loads(text) for rank, text in texts.validators.items() if text}
 
     def gather_to_validators(self, data: bytes) -> Table[bytes | None]:
         """Like ``gather_bytes()``, but the members agree only on the ranks of the table.

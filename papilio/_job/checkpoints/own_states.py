@@ -5,7 +5,6 @@ it. The discovery service holds the entries, so that they outlive their ranks.
 """
 
 import base64
-import json
 import time
 from collections.abc import Callable
 from typing import NamedTuple
@@ -117,8 +116,7 @@ class OwnStates:
         looks = membership.links or membership.rank == min(present, default=0)
         held = membership.discovery.backups_of(absent) if absent and looks else {}
         own = [[r, version, base64.b64encode(data).decode()] for r, (version, data) in held.items()]
-        texts = membership.group.gather_bytes(json.dumps(own).encode(), limit=0).validators
-        offers = sorted(offer for text in texts.values() for offer in json.loads(text or "[]"))
+        offers = sorted(one for row in membership.group.gather_json(own).values() for one in row)
         newest = {rank: base64.b64decode(data) for rank, _, data in offers if rank not in present}
         return present | joint_backups.of_common_steps(newest)
 

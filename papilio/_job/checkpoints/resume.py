@@ -1,7 +1,6 @@
 """From which checkpoint a job starts, and what its members are told about the other ones."""
 
 import dataclasses
-import json
 import pathlib
 import secrets
 
@@ -97,9 +96,8 @@ class Resume:
         return reader if newest[reader] else None, path if reads else None, ""
 
     def _choose_in_pool(self) -> tuple[int | None, pathlib.Path | None, str]:
-        own = json.dumps(lineage.heads(self._shelf.saved())).encode()
-        texts = self._membership.group.gather_bytes(own, limit=0).validators
-        offers = {rank: [Saved(*one) for one in json.loads(text)] for rank, text in texts.items()}
+        heads = self._membership.group.gather_json(lineage.heads(self._shelf.saved()))
+        offers = {rank: [Saved(*one) for one in row] for rank, row in heads.items()}
         if not (choice := lineage.choose(offers, self._position.job, self._definition.digest)):
             return None, None, ""
         reader, saved = choice

@@ -6,7 +6,6 @@ sharded optimizer's state or a rank's own parameters, so such state is found bef
 
 import collections
 import enum
-import json
 import math
 import zlib
 from collections.abc import Sequence
@@ -175,9 +174,7 @@ class PerRankState:
         Returns whether the members' optimizers have created their state.
         """
         membership = self._membership
-        own = json.dumps(self._describe()).encode() if holds_state else b""
-        texts = membership.group.gather_bytes(own, limit=0).validators
-        rows = {rank: json.loads(text) for rank, text in texts.items() if text}
+        rows = membership.group.gather_json(self._describe() if holds_state else None)
         for counterparts in membership.layout.counterparts if membership.joined else ():
             present = [rows[rank] for rank in counterparts if rank in rows]
             if len(present) > 1:
