@@ -75,8 +75,8 @@ signals:
 
 """
 _STATUSES: dict[int | str, str] = {
-    0: "every rank ended with status 0, or an unmodified script has finished without killed "
-    "ranks (with --keep-going: at least one rank ended with 0), or a spare node was not needed",
+    0: "every rank ended with status 0 (with --keep-going: at least one rank), or a spare node was "
+    "not needed",
     EXIT_SOME_FAILED: "some ranks failed, and the others ended with status 0",
     EXIT_ALL_FAILED: "all ranks failed",
     EXIT_USAGE: "wrong arguments",

@@ -119,7 +119,7 @@ def test_every_kind_of_collective_goes_on(victim):
     everywhere, and the dead rank's slot of a gather holds the next rank's input."""
     others = [rank for rank in range(4) if rank != victim]
     whole, without = expected([0, 1, 2, 3]), expected(others)
-    with Cluster(4, **WITHOUT_TIMEOUT) as ranks:
+    with Cluster(4, substitute="warn", **WITHOUT_TIMEOUT) as ranks:
         results = kill_midway(
             ranks, victim, lambda steps: EVERY_KIND.format(steps=steps, taker=3, roots=[victim, 3])
         )
@@ -232,7 +232,7 @@ EACH_TELLS = "for root in range(n): dist.broadcast(torch.ones(10), root)"
 )
 def test_nobody_substitutes_for_sharded_state(before, call, outcome):
     """Sharded models and optimizers show themselves by what they call."""
-    with Cluster(3) as ranks:
+    with Cluster(3, substitute="warn") as ranks:
         for rank in ranks:
             rank.send("collective", source=PARTS.format(before=before, call=call))
         for rank in ranks:
@@ -264,7 +264,7 @@ result = [part.unique().tolist() for part in parts]
 
 def test_a_slot_without_a_process_gets_the_whole_part_of_the_next_rank():
     """Its chunks are made by all others, and nobody is blamed for them any more."""
-    with Cluster(4) as ranks:
+    with Cluster(4, substitute="warn") as ranks:
         ranks.run(
             "model = torch.nn.Linear(1, 1)\n"
             "papilio.attach(model, torch.optim.SGD(model.parameters()), hook=False)\n"

@@ -32,7 +32,8 @@ REPEAT = 10 if SOAK else 1
 
 # Whose part everybody needs, whatever the victim's role, and what needs it only as the root.
 NEED_ALL = {"all_gather", "reduce_scatter", "all_to_all", "gather", "scatter"}
-NEED_ROOT = {"broadcast", "reduce"}
+NEED_ALL |= {kind for kind in roles.KINDS if kind.startswith(("all_reduce", "reduce"))}
+NEED_ROOT = {"broadcast"}
 POINT_TO_POINT = {"send", "recv"}
 
 

@@ -157,7 +157,7 @@ WorkPtr Submitter::submit(Issue issue, MakeStrict make) {
   const auto made_for = members_.active(issue.op)->ring;
   const auto request = [=, is_strict = !policy_.goesOn()] {
     engine::StrictRequest out = make(made_for);
-    out.needs_all |= is_strict && sums(out.shape.kind);
+    out.needs_all |= is_strict && sums(out.shape.kind) && out.shape.kind != OpKind::barrier;
     return by_itself ? answeredAlone(std::move(out)) : out;
   };
   return submitAny(std::move(issue), false, request,
@@ -165,7 +165,8 @@ WorkPtr Submitter::submit(Issue issue, MakeStrict make) {
 }
 
 Absences::Watch Submitter::watchAbsences(const RoundShape& shape, const char* op) {
-  if (members_.standing() != Standing::member) return {};
+  const bool gets_result = shape.kind != OpKind::gather || shape.root == members_.ring().rank;
+  if (members_.standing() != Standing::member || !gets_result) return {};
   return absences_->watch(shape, op, policy_.trainsAlone());
 }
 

@@ -21,7 +21,9 @@ def begun(folder):
     """The root is held; another rank has some of its bytes."""
     with contextlib.closing(Hook(str(folder), ROOT, "returning", 1)) as hook:
         environments = [hook.environment if rank == ROOT else {} for rank in range(4)]
-        with Cluster(4, environments=environments, patience=LONG_PATIENCE) as ranks:
+        with Cluster(
+            4, substitute="warn", environments=environments, patience=LONG_PATIENCE
+        ) as ranks:
             ranks.run(BEGIN)
             hook.reached()
             got = "result = papilio.stats()['retained_bytes']"

@@ -23,7 +23,7 @@ result = [[row.unique().tolist() for row in parts], [sorted(share) for share in 
 def test_a_gathered_piece_is_one_ranks(tmp_path):
     hook = Hook(str(tmp_path), VICTIM, "returning", 2)
     environments = [hook.environment if rank == VICTIM else {} for rank in range(4)]
-    with Cluster(4, environments=environments, patience=LONG_PATIENCE) as ranks:
+    with Cluster(4, substitute="warn", environments=environments, patience=LONG_PATIENCE) as ranks:
         ranks.run("dist.barrier()")
         for rank in ranks:
             rank.send("collective", source=GATHER.format(each=EACH))

@@ -52,7 +52,7 @@ PARTS = ("layer", "partial", "counts", "shards", "description")
 SCALED = (1 + 100) / 2 * 3
 
 
-@pytest.mark.parametrize(("mode", "of_replicas"), [("consistent", SCALED), ("strict", 101)])
+@pytest.mark.parametrize(("mode", "of_replicas"), [("consistent", SCALED), ("strict", [1])])
 @pytest.mark.quick
 def test_a_lost_part_is_an_error(mode, of_replicas):
     Zygote.get().load("torch.distributed.tensor.parallel")

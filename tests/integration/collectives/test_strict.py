@@ -99,15 +99,10 @@ def test_two_ranks_disagree(kind):
 
 # What survivors get when rank 3 of 4 is dead: a value, or the name of an error.
 AFTER_A_DEATH = {
-    "t = torch.full((40,), rank + 1); dist.all_reduce(t); result = t.tolist()": [6] * 40,
-    "t = torch.tensor([rank + 1.0]); dist.all_reduce(t); result = t.tolist()": [6.0],
-    "t = torch.tensor([rank]); dist.all_reduce(t, dist.ReduceOp.MAX); result = t.tolist()": [2],
-    # Shard by shard: laid over those that are left.
-    "t = torch.full((1000003,), rank + 1); dist.all_reduce(t); result = t.unique().tolist()": [6],
-    "t = torch.full((1000003,), rank * 1.0); dist.all_reduce(t, dist.ReduceOp.MAX);"
-    "result = t.unique().tolist()": [2.0],
-    "t = torch.full((1000003,), rank * 1.0)\nwith papilio.strict(): dist.all_reduce(t)\n"
-    "result = t.unique().tolist()": [3.0],
+    "dist.all_reduce(torch.full((40,), rank + 1))": "PeerFailed",
+    "dist.all_reduce(torch.tensor([rank]), dist.ReduceOp.MAX)": "PeerFailed",
+    "dist.all_reduce(torch.ones(1000003))": "PeerFailed",
+    "dist.reduce(torch.ones(40), 0)": "PeerFailed",
     "dist.barrier(); result = 'passed'": "passed",
     "t = torch.tensor([rank]); dist.broadcast(t, 1); result = t.tolist()": [1],
     "out = [torch.zeros(1) for _ in range(n)]; dist.all_gather(out, torch.ones(1))": "PeerFailed",
@@ -135,12 +130,6 @@ def test_after_a_death():
                     assert "rank 3" in answer["text"] and f"rank {rank}/4" in answer["text"]
                 else:
                     assert answer["ok"] and answer["result"] == expected, (source, answer)
-        # Over the live members, unscaled, and the report says who is missing.
-        ranks.all("allreduce", ranks=[0, 1, 2], numel=15, salt=1, check=False)
-        for report in ranks.run("result = papilio.last_report().asdict()", ranks=[0, 1, 2]):
-            assert report["mode"] == "strict" and report["outcome"] == "degraded", report
-            assert report["blamed"] == {"3": "dead"}, report
-            assert [c["contributors"] for c in report["chunks"]] == [[0, 1, 2]], report
 
 
 @pytest.mark.parametrize(
@@ -187,7 +176,7 @@ result = [float(tensor.min()), float(tensor.max()), papilio.last_report().asdict
 @pytest.mark.timing
 def test_broadcast_goes_on_without_its_root(enters):
     begin = """print('{"begun": true}', flush=True)"""
-    with Cluster(4, patience=LONG_PATIENCE) as ranks:
+    with Cluster(4, patience=LONG_PATIENCE, substitute="warn") as ranks:
         ranks.run("dist.barrier()")
         for rank in (0, 1, 2) + ((3,) if enters else ()):
             ranks[rank].send("collective", source=BROADCAST.format(begin=begin))

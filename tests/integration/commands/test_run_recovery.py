@@ -137,8 +137,9 @@ def test_a_checkpoint_that_lacks_a_file_of_the_absent_rank_is_given_up():
     check_weights()
 
 
-def test_survivors_that_finish_first_end_the_job():
-    log = launch(["--restarts=1", "--backend=papilio"], "--kill=2:13")
+def test_survivors_that_finish_first_are_no_success():
+    log = launch(["--restarts=1", "--backend=papilio"], "--kill=2:13", status=1)
+    assert "the script has ended without rank 2" in log, log
     assert "optimizer steps 14 to 40 of start 1 ran without rank 2" in log, log
     check_weights(lacking=27)
 

@@ -167,7 +167,8 @@ for step in job.steps(10**6):
     assert ones.item() == 2
     together += watches and model.counts.grad[4 + rank].item() == -0.5
     shared = torch.cat([model.counts.detach(), torch.tensor([together])])
-    dist.all_reduce(shared, dist.ReduceOp.MAX, host)
+    with papilio.tolerant():
+        dist.all_reduce(shared, dist.ReduceOp.MAX, host)
     assert torch.equal(shared[:-1], model.counts)
     if shared[-1] >= 16:
         break

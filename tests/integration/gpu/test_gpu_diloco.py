@@ -62,7 +62,8 @@ for step in job.steps(10**6):
     add(ddp, optimizer, [first, 4 + rank])
     summed += watches and papilio.last_report(host).algorithm == "host_backend"
     shared = torch.cat([model.counts.detach()[:8], torch.tensor([summed]).cuda()])
-    dist.all_reduce(shared, dist.ReduceOp.MAX, host)
+    with papilio.tolerant():
+        dist.all_reduce(shared, dist.ReduceOp.MAX, host)
     assert torch.equal(shared[:-1], model.counts[:8])
     if shared[-1] >= 12:
         break

@@ -29,13 +29,15 @@ def values(of):
 
 
 pieces = [values(-1) for _ in range(5)]
-dist.all_gather(pieces, values(rank))
+with papilio.tolerant():
+    dist.all_gather(pieces, values(rank))
 assert all(map(torch.equal, pieces, map(values, (0, 0, 2, 3, 0)))), "only validators substitute"
 for root in (0, 3):
     dist.broadcast(tensor := values(rank), root)
     assert torch.equal(tensor, values(root))
     pieces = [values(-1) for _ in range(5)]
-    dist.gather(values(rank), pieces if rank == root else None, root)
+    with papilio.tolerant():
+        dist.gather(values(rank), pieces if rank == root else None, root)
     assert rank != root or all(torch.equal(pieces[r], values(r)) for r in (0, 2, 3))
 
 dist.barrier()

@@ -149,9 +149,10 @@ def test_an_empty_sum_goes_on_if_a_rank_dies_during_it():
     with Cluster(3) as ranks:
         ranks.run("work = dist.all_reduce(torch.empty(0), async_op=True)\nkeep = [work]", [0, 2])
         ranks[1].kill()
-        assert ranks.run("dist.barrier()\nresult = papilio.reports(2)[0].mode", [0, 2]) == [
-            "consistent"
-        ] * 2
+        assert (
+            ranks.run("dist.barrier()\nresult = papilio.reports(last=2)[0].mode", [0, 2])
+            == ["consistent"] * 2
+        )
 
 
 def test_the_option_warns_once_for_each_size():

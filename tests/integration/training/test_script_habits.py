@@ -306,26 +306,17 @@ def evaluate_after_a_death():
         total = torch.tensor([sum(share), len(share)])
         dist.all_reduce(total)
         inside = [is_leader, dist.get_rank(), papilio.leader(), total.tolist()]
-    with papilio.tolerant():
-        dist.all_reduce(torch.ones(1))
-    os.write(2, b"the plain sums begin\n")
-    for _ in range(3):
-        dist.all_reduce(torch.ones(1))
-        with torch.no_grad():
-            dist.all_reduce(torch.tensor(24))
     os.write(2, b"the end\n")
     return inside, dist.get_rank()
 
 
-def test_the_live_world_is_exact_and_a_sum_in_the_default_group_warns():
+def test_the_live_world_is_exact():
     total = [sum(range(SAMPLES)), SAMPLES]
     with Cluster(3, patience=5.0) as ranks:
         results = survive(ranks, 0, evaluate_after_a_death)
         await_line(ranks[1], "the end\n")
-        before, after = "".join(ranks[1].errors).split("the plain sums begin")
+        assert "the loop has ended without rank 0" in "".join(ranks[1].errors)
     assert results == [[[True, 0, 0, total], 1], [[False, 1, 0, total], 2]]
-    assert "the loop has ended without rank 0" in before and "are estimated" not in before
-    assert after.count("rank 0 is absent, so sums and counts are estimated") == 2
 
 
 def enter_the_live_world_and_train():

@@ -142,6 +142,9 @@ class FakeGroup(Group):
     def say(self, text):
         self.world.note("lines", f"{self.record}: {text}")
 
+    def take_missed_results(self):
+        return []
+
     def network(self):
         return self.process.network
 

@@ -76,11 +76,14 @@ def test_the_survivors_train_on_while_a_node_is_away():
     assert "steps 14 to 50 of start 1 ran without ranks 2, 3" in coordinator.summary()[0]
 
 
-@pytest.mark.parametrize(("loss", "status"), [(Loss(KILLED, 13), 0), (Loss(1, 13), 1)])
-def test_survivors_that_finish_hide_no_error(loss, status):
-    coordinator = begun()
+@pytest.mark.parametrize("loss", [Loss(KILLED, 13), Loss(1, 13)])
+@pytest.mark.parametrize(
+    ("pattern", "outcome"), [("out/*", (Phase.KILL, 0)), (None, (Phase.END, 1))]
+)
+def test_survivors_that_finish_restart_or_fail(loss, pattern, outcome):
+    coordinator = begun(pattern=pattern)
     coordinator.look(1.0, reports(coordinator, {2: loss}, running=()))
-    assert (coordinator.order.phase, coordinator.order.status) == (Phase.END, status)
+    assert (coordinator.order.phase, coordinator.order.status) == outcome
 
 
 @pytest.mark.parametrize("seed", range(200))
