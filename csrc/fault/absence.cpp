@@ -9,7 +9,8 @@ constexpr std::uint64_t kFewScalars = 4;  // such as a count of tokens, a flag o
 }  // namespace
 
 Need needOf(const RoundShape& shape, const ProgramState& program) {
-  if (shape.kind == OpKind::barrier) return Need::none;
+  if (shape.kind == OpKind::barrier)
+    return program.unmodified && !program.trains ? Need::barrier : Need::none;
   if (shape.kind == OpKind::broadcast) return Need::root;
   if (program.phase == Phase::evaluation) return Need::evaluation;
   const bool reduces = sums(shape.kind);
@@ -21,12 +22,14 @@ Need needOf(const RoundShape& shape, const ProgramState& program) {
   if (is_small && program.trains) return Need::none;
   if (!reduces) return Need::gather;
   if (program.phase == Phase::forward) return Need::forward;
-  return isLinear(shape.op) ? Need::none : Need::reduction;
+  if (!isLinear(shape.op)) return Need::reduction;
+  return program.trains ? Need::none : Need::setup;
 }
 
-Answer answerTo(const ProgramState& program, bool accepts) {
+Answer answerTo(Need need, const ProgramState& program, bool accepts) {
   if (program.phase == Phase::update) return Answer::fail_update;
   if (accepts) return Answer::warn;
+  if (need == Need::setup) return Answer::fail_training;
   return program.discardable ? Answer::discard_step : Answer::fail;
 }
 
@@ -42,6 +45,8 @@ const char* reasonOf(Need need) {
     case Need::gather: return "only that rank has its part of the result";
     case Need::reduction: return "only a sum or a mean can be estimated from the other ranks";
     case Need::root: return "only the root has the data";
+    case Need::barrier: return "before the training, that rank may have had data to prepare";
+    case Need::setup: return "a sum before the training may add the statistics of the ranks' data";
     case Need::none: break;
   }
   return "";

@@ -15,18 +15,30 @@ struct ProgramState {
   Phase phase = Phase::other;
   bool trains = false;       // a training step has begun in this process
   bool discardable = false;  // a job's step is under way, and its update is still to come
+  bool unmodified = false;   // the script has asked for another backend
 };
 
-// Why a call needs a rank. With `root`, it needs only the root of its broadcast.
-enum class Need : std::uint8_t { none, evaluation, forward, update, gather, reduction, root };
+// Why a call needs a rank. With `root`, it needs only the root of its broadcast. With `setup`, it
+// needs the rank only if the program goes on to train.
+enum class Need : std::uint8_t {
+  none,
+  evaluation,
+  forward,
+  update,
+  gather,
+  reduction,
+  root,
+  barrier,
+  setup,
+};
 
 Need needOf(const RoundShape& shape, const ProgramState& program);
 
 // What happens to a call that lacks a rank which it needs.
-enum class Answer : std::uint8_t { fail, fail_update, discard_step, warn };
+enum class Answer : std::uint8_t { fail, fail_update, fail_training, discard_step, warn };
 
 // `accepts`: the program has set substitute="warn".
-Answer answerTo(const ProgramState& program, bool accepts);
+Answer answerTo(Need need, const ProgramState& program, bool accepts);
 
 // Completes the sentence "The call needs an absent rank, because ...".
 const char* reasonOf(Need need);

@@ -3,10 +3,12 @@
 import functools
 from collections.abc import Callable
 from typing import Any
+from unittest import mock
 
 import torch.distributed as dist
 
 import papilio
+from papilio import _native
 from papilio._backend.group.group import Group
 from papilio._backend.runtime import _program
 from papilio._job.data.wrappers import is_indexed
@@ -72,6 +74,15 @@ def tolerantly(act: Callable, *args: Any, **kwargs: Any) -> Any:
         return act(*args, **kwargs)
 
 
+def gather_metric(state: Any, group: Any = None) -> list:
+    """For torchmetrics. Only the members have trained, so only they have a training metric."""
+    from torchmetrics.utilities.distributed import gather_all_tensors
+
+    if group is None and not _native.load().evaluates():
+        group = papilio.live_group()
+    return gather_all_tensors(state, group)
+
+
 class Evaluation:
     """Runs one of Lightning's loops for validation, tests or predictions on all of its data."""
 
@@ -98,7 +109,8 @@ class Evaluation:
         if members != (self._members or list(range(group.size))):
             self._loop._combined_loader = None
         self._members = members
-        result = run() if len(members) == group.size else self._run_without_absent_ranks(run)
+        with mock.patch.object(_program, "is_managed", True):
+            result = run() if len(members) == group.size else self._run_without_absent_ranks(run)
         _program.end_evaluation()
         if self._trainer.state.fn != "fit":  # these return or write each rank's share
             self._require(members, "has ended during the evaluation")

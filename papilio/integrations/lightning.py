@@ -17,6 +17,7 @@ from papilio.integrations._lightning_loop import LightningLoop, loader_of, obsta
 from papilio.integrations._lightning_members import (
     Evaluation,
     among_members,
+    gather_metric,
     sampler_of,
     tolerantly,
 )
@@ -147,6 +148,9 @@ class PapilioCallback(AttachingCallback, Callback):
             options,
         )
         trainer.strategy.attached = True
+        for module in pl_module.modules():
+            if getattr(module, "dist_sync_fn", False) is None:
+                module.dist_sync_fn = gather_metric
         course = self._course = self._open_course(plan_of(trainer, len(trainer.strategy.sharing)))
         place, self._place = self._place, None
         if place is None:

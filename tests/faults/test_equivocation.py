@@ -8,7 +8,7 @@ REDUCER, MISLED, SEQ = 1, 2, 5  # of four ranks, that one is watched in that rou
 ROUNDS = """
 import oracle
 wrong = {}
-for k in range(1, 33):
+for k in range(1, SEQ + 17):  # the last call carries the digests
     tensor = oracle.tensor(rank, k, 1 << 18)
     dist.all_reduce(tensor)
     report = papilio.last_report()
@@ -23,7 +23,7 @@ def test_the_ranks_find_out_and_name_the_reducer():
     environments = [{}, {}, {}, {}]
     environments[REDUCER] = {"PAPILIO_TEST_DAMAGE": f"returning:{SEQ}:to={MISLED}"}
     with Cluster(4, environments=environments) as ranks:
-        seen = ranks.run(ROUNDS)
+        seen = ranks.run(f"SEQ = {SEQ}" + ROUNDS)
         assert seen[REDUCER][1]["test"]["damaged_bytes"] > 0
         for rank, (wrong, stats) in enumerate(seen):
             assert set(wrong) == ({str(SEQ)} if rank == MISLED else set()), (rank, wrong)
@@ -38,13 +38,15 @@ def test_the_ranks_find_out_and_name_the_reducer():
             wait_until(lambda r=rank: "inconsistent results" in "".join(r.errors), what="the log")
             (line,) = [line for line in rank.errors if "inconsistent results" in line]
             assert f"peer {REDUCER} " in line and f"seq {SEQ}" in line
+            refusal = rank.call("collective", source="dist.all_reduce(torch.ones(100))")
+            assert f"rank {REDUCER} has sent different averages" in refusal["text"]
 
 
 THEN_SMALL = """
-for k in range(1, 33):
+for k in range(1, SEQ + 17):  # the last call carries the digests
     dist.all_reduce(torch.full((1 << 18 if k == SEQ else 16,), 1.0 + k))
-    if k == SEQ + 16:  # This call carries the digests.
-        algorithm = papilio.last_report().algorithm
+algorithm = papilio.last_report().algorithm
+dist.barrier()
 result = [algorithm, papilio.stats()["equivocations"]]
 """
 

@@ -15,6 +15,7 @@ from lightning.pytorch.plugins.environments import TorchElasticEnvironment
 from lightning.pytorch.strategies import DDPStrategy
 from scripts import compute, weights
 from torch.utils.data import DataLoader
+from torchmetrics.classification import MulticlassAccuracy
 from transformers import GPT2Config, GPT2ForSequenceClassification, Trainer, TrainingArguments
 
 import papilio
@@ -70,6 +71,7 @@ class Module(lightning.LightningModule):
         linear = (torch.nn.Linear(*size) for size in ((6, width), (width, width), (width, 1)))
         self.net = torch.nn.Sequential(torch.nn.BatchNorm1d(6), *linear)[0 if normalizes else 1 :]
         self.fault, self.seen, self.validations = fault, [], []
+        self.accuracy = MulticlassAccuracy(20)  # it gathers a count for each class
 
     def loss(self, name, ids):
         tokens = TOKENS.to(ids.device)[ids]
@@ -79,6 +81,8 @@ class Module(lightning.LightningModule):
 
     def training_step(self, ids):
         disturb(self.fault, self.global_step, self.seen, ids)
+        self.accuracy(ids % 20, ids % 20)
+        self.log("accuracy", self.accuracy, on_step=False, on_epoch=True)
         return self.loss("loss", ids)
 
     def validation_step(self, ids):

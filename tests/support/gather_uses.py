@@ -42,6 +42,13 @@ def objects(model, features):
     return features.sum() * len(set(texts))
 
 
+def distilled(model, features):
+    with torch.no_grad():
+        targets = model.module(torch.randn(4, 8))
+    dist.all_reduce(torch.ones(1))
+    return (features - targets).sum()
+
+
 def momentum_keys(model, features):
     with torch.no_grad():
         keys = gather(model.module(torch.randn(4, 8)))

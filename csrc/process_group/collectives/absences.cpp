@@ -15,8 +15,8 @@ using fault::Answer;
 using fault::Need;
 
 constexpr const char* kAbsenceRemedy =
-    ". Divide the work among the ranks of papilio.live_group(), or do it on papilio.leader(). If "
-    "another rank's data will do, make the call inside papilio.tolerant()";
+    ". Divide the work among the ranks of papilio.live_group(), or do it on papilio.leader() and "
+    "broadcast its result. If another rank's data will do, make the call inside papilio.tolerant()";
 constexpr const char* kUpdateRemedy =
     ". This rank's parameters are now invalid, so start the job again from its checkpoint. If "
     "another rank's data will do, as for a sum of gradients, make the call inside "
@@ -24,6 +24,8 @@ constexpr const char* kUpdateRemedy =
 
 std::atomic<std::uint64_t> failed_updates{0};
 std::atomic<std::uint64_t> substitutes_in_steps{0};
+std::mutex setup_mutex;
+ContributorSet lacked_in_setup;
 Adviser the_adviser;  // set before the first group exists
 
 ContributorSet lackedBy(const fault::Report& report, std::uint32_t size) {
@@ -42,6 +44,12 @@ ContributorSet lackedBy(const fault::Report& report, std::uint32_t size) {
 
 std::uint64_t failedUpdates() { return failed_updates; }
 std::uint64_t substitutesInSteps() { return substitutes_in_steps; }
+
+ContributorSet lackedInSetup() {
+  const std::lock_guard lock(setup_mutex);
+  return lacked_in_setup;
+}
+
 void setAdviser(Adviser adviser) { the_adviser = std::move(adviser); }
 
 Absences::Absences(std::string group, const Settings& settings)
@@ -54,8 +62,11 @@ Absences::Watch Absences::watch(const RoundShape& shape, const char* op, bool ha
   if (ExemptCalls::active() || modeOverride() >= ModeOverride::tolerant) return {};
   fault::ProgramState program = programState();
   program.discardable &= has_job;
-  const Watch out{fault::needOf(shape, program), fault::answerTo(program, accepts_)};
-  if (out.need == Need::none || out.answer == Answer::warn || is_live_) return out;
+  const Need need = fault::needOf(shape, program);
+  if (need == Need::setup && (accepts_ || is_live_)) return {};
+  const Watch out{need, fault::answerTo(need, program, accepts_)};
+  if (need == Need::none || need == Need::setup || out.answer == Answer::warn || is_live_)
+    return out;
   // The program repeats this call, so it is better to wait for a stopped rank than to evict it.
   if (program.trains && out.need != Need::root) noteOwnShard();
   const unsigned bit = 1U << std::to_underlying(out.need);
@@ -76,12 +87,18 @@ engine::DoneFn Absences::around(Watch watch, ErrorContext context, engine::DoneF
         self->warnOnce(report.shape, watch.need, context, absent);
         return done(completion);
       case Answer::discard_step: ++substitutes_in_steps; return done(completion);
+      case Answer::fail_training: {
+        const std::lock_guard lock(setup_mutex);
+        lacked_in_setup = lacked_in_setup | absent;
+        break;
+      }
       case Answer::fail_update:
         ++failed_updates;
         remedy = kUpdateRemedy;
         break;
       case Answer::fail: break;
     }
+    if (watch.answer == Answer::fail_training) return done(completion);
     engine::Completion failed = completion;
     failed.error = {
         fault::ErrorKind::peer_failed, absent,

@@ -19,6 +19,8 @@ namespace papilio::pg {
 std::uint64_t failedUpdates();
 // How many have got a substitute within a job's step, which the job must then discard.
 std::uint64_t substitutesInSteps();
+// The ranks that a sum has lacked before the first step.
+ContributorSet lackedInSetup();
 
 // It is called once for each group and need, on the thread that issues such a call in a job.
 using Adviser = std::function<void(const std::string& group, const char* op, fault::Need need)>;

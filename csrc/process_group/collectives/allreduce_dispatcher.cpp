@@ -37,6 +37,7 @@ WorkPtr AllreduceDispatcher::run(const at::Tensor& tensor, const c10d::Allreduce
       shape.strict ? Absences::Watch{} : submitter_.watchAbsences(shape, "all_reduce");
   Tried tried{members_.active("all_reduce"), {shape}};
   const ActiveGroup& active = *tried.active;
+  policy_.requireEqualReplicas(active, "all_reduce");
   auto plan = selectAllreduce(shape, !tensor.is_cpu(), active.topology);
   if (tensor.is_cpu() && votes(shape, active)) plan = {Algorithm::host_backend};
   if (plan.attempt != Algorithm::none) {
@@ -84,6 +85,7 @@ WorkPtr AllreduceDispatcher::submitSum(Issue issue, const RoundShape& shape, Alg
                                        const std::shared_ptr<engine::Clipping>& clipping) {
   const at::Tensor& tensor = issue.inputs.front();
   if (shape.strict) {
+    submitter_.requireRecalled(issue, shape);
     const Buffer buffer = bufferOf(issue.staged.inOut(tensor));
     if (shape.numel == 0 && policy_.goesOn()) {  // it needs no rank's data, as a barrier does not
       return submitter_.submit(

@@ -63,6 +63,14 @@ void FaultPolicy::requireUnreserved(const char* op) const {
                    "job.steps() or job.batches()");
 }
 
+void FaultPolicy::requireEqualReplicas(const ActiveGroup& active, const char* op) const {
+  const int reducer = active.faulty_reducer->load(std::memory_order_relaxed);
+  TORCH_CHECK_WITH(DistBackendError, reducer < 0 || trains_alone_, "papilio: ", op, " of rank ",
+                   active.ring.rank, " is refused, because rank ", reducer,
+                   " has sent different averages to different ranks, so their models differ. Test "
+                   "the memory of that rank's host, and start the job again from a checkpoint");
+}
+
 bool FaultPolicy::goesOn() const {
   switch (modeOverride()) {
     case ModeOverride::strict: return false;

@@ -43,6 +43,8 @@ class FaultPolicy {
   // Only this thread may issue collectives, until a call with 0.
   void reserveFor(pthread_t thread) { reserved_for_ = thread; }
   void requireUnreserved(const char* op) const;
+  // Only a job can make replicas equal again after they have got different averages.
+  void requireEqualReplicas(const ActiveGroup& active, const char* op) const;
 
   bool goesOn() const;     // without a rank: by the mode of this call
   bool isSharded() const;  // this call

@@ -7,6 +7,7 @@
 
 #include <algorithm>
 #include <atomic>
+#include <utility>
 
 #include "process_group/work/callback_threads.hpp"
 
@@ -21,7 +22,6 @@ struct Passes {
   std::uint64_t period = 0;
   Phase last = Phase::other;
   bool awaits_backward = false;  // a forward pass has run with gradients
-  bool in_eval_mode = false;
 };
 
 // It advances with each backward pass and update, and with each iteration of a job-driven loop.
@@ -30,7 +30,9 @@ std::atomic<bool> has_trained{false};
 std::atomic<bool> awaits_update{false};
 std::atomic<bool> between_iterations{false};
 thread_local Passes own_passes;
-thread_local int updates = 0;  // under way
+std::atomic<bool> is_unmodified{false};
+thread_local bool in_eval_mode = false;  // it outlasts a backward pass, as for an input's gradient
+thread_local int updates = 0;            // under way
 
 Passes& passes() {
   const std::uint64_t now = period.load(std::memory_order_relaxed);
@@ -51,15 +53,17 @@ bool inAutogradFunction() {
   return !state.get_fw_grad_mode() && !state.get_inference_mode();
 }
 
+// A tensor subclass such as DTensor runs its inner tensors below all of the keys for wrappers.
+bool inSubclassDispatch() {
+  return c10::impl::tls_is_dispatch_key_excluded(c10::DispatchKey::Conjugate);
+}
+
+// A teacher or a momentum encoder runs without gradients before a step's backward pass.
 void onForward(bool has_gradients) {
   Passes& own = passes();
-  if (!has_gradients || own.in_eval_mode) {
-    own.last = Phase::evaluation;
-    return;
-  }
-  own.last = Phase::forward;
-  own.awaits_backward = true;
-  awaits_update.store(true, std::memory_order_relaxed);
+  own.awaits_backward = !in_eval_mode && (has_gradients || own.awaits_backward);
+  own.last = own.awaits_backward ? Phase::forward : Phase::evaluation;
+  if (own.awaits_backward) awaits_update.store(true, std::memory_order_relaxed);
 }
 
 void onOperator(c10::ArrayRef<c10::IValue> arguments) {
@@ -69,12 +73,15 @@ void onOperator(c10::ArrayRef<c10::IValue> arguments) {
   if (inBackwardPass()) return beginPeriod(true);
   // The callbacks of a communication hook, such as PowerSGD's, still belong to the backward pass.
   if (CallbackThreads::isCurrent()) return;
-  if (!c10::GradMode::is_enabled()) {
-    if (updates == 0) onForward(inAutogradFunction() && passes().last != Phase::evaluation);
-  } else if (std::ranges::any_of(arguments, requires_grad)) {
+  const bool records = c10::GradMode::is_enabled();
+  if (records && std::ranges::any_of(arguments, requires_grad)) {
     updates = 0;  // an update that has raised an error was never ended
-    onForward(true);
+    return onForward(true);
   }
+  if (updates > 0) return;
+  if (!records) return onForward(inAutogradFunction() && passes().last != Phase::evaluation);
+  // This is a frozen model, or else the arithmetic of a benchmark.
+  if (has_trained && !inSubclassDispatch()) onForward(false);
 }
 
 void watchOperator(const c10::OperatorHandle& op, c10::DispatchKeySet keys,
@@ -87,11 +94,28 @@ void watchOperator(const c10::OperatorHandle& op, c10::DispatchKeySet keys,
 
 // Every call of an operator passes this key, for which torch has no kernel of these.
 TORCH_LIBRARY_IMPL(aten, BackendSelect, operators) {
-  for (const char* name :
-       {"mm", "mm.out", "addmm", "addmm.out", "bmm", "bmm.out", "baddbmm", "baddbmm.out", "mv",
-        "addmv", "_scaled_mm", "convolution", "convolution_backward", "embedding",
-        "embedding_dense_backward", "_embedding_bag", "_embedding_bag_forward_only",
-        "_embedding_bag_backward"}) {
+  for (const char* name : {"mm",
+                           "mm.out",
+                           "addmm",
+                           "addmm.out",
+                           "bmm",
+                           "bmm.out",
+                           "baddbmm",
+                           "baddbmm.out",
+                           "mv",
+                           "addmv",
+                           "_scaled_mm",
+                           "convolution",
+                           "convolution_backward",
+                           "embedding",
+                           "embedding_dense_backward",
+                           "_embedding_bag",
+                           "_embedding_bag_forward_only",
+                           "_embedding_bag_backward",
+                           "mkldnn_rnn_layer",
+                           "mkldnn_rnn_layer_backward",
+                           "_cudnn_rnn",
+                           "_cudnn_rnn_backward"}) {
     operators.impl(name, torch::CppFunction::makeFromBoxedFunction<&watchOperator>());
   }
 }
@@ -101,35 +125,40 @@ TORCH_LIBRARY_IMPL(aten, BackendSelect, operators) {
 bool inBackwardPass() { return torch::autograd::get_current_graph_task_id() != -1; }
 
 fault::ProgramState programState() {
-  if (inBackwardPass()) beginPeriod(true);
-  const Passes& own = passes();
-  Phase phase = own.last;
-  if (updates > 0) {
-    phase = Phase::update;
-  } else if (phase == Phase::other && !inBackwardPass() && inAutogradFunction()) {
-    phase = Phase::forward;
+  Phase phase = Phase::other;
+  if (inBackwardPass()) {
+    beginPeriod(true);
+  } else {
+    phase = in_eval_mode ? Phase::evaluation : passes().last;
+    if (phase == Phase::other && inAutogradFunction()) phase = Phase::forward;
   }
-  // A momentum encoder runs without gradients between a step's forward and backward passes.
-  const bool in_step =
-      phase == Phase::evaluation ? own.awaits_backward : awaits_update && updates == 0;
-  return {phase, has_trained, in_step && !between_iterations};
+  if (updates > 0) phase = Phase::update;
+  const bool in_step = phase != Phase::evaluation && phase != Phase::update && awaits_update;
+  return {phase, has_trained, in_step && !between_iterations, is_unmodified};
 }
+
+void markUnmodified() { is_unmodified = true; }
 
 // Loading a pretrained model also calls eval(), so that counts only after the first step.
 void onTrainingMode(bool training) {
-  Passes& own = passes();
-  own.in_eval_mode = !training && has_trained;
-  if (own.in_eval_mode) own.last = Phase::evaluation;
+  if (std::exchange(in_eval_mode, !training && has_trained)) {
+    passes().last = Phase::evaluation;
+    passes().awaits_backward = false;
+  }
 }
 
 void nestUpdate(int change) {
   updates = std::max(0, updates + change);
-  if (change > 0) beginPeriod(false);
+  if (change <= 0) return;
+  in_eval_mode = false;
+  beginPeriod(false);
 }
 
 void setIterating(bool iterating) {
   between_iterations = !iterating;
-  if (iterating) beginPeriod(true);
+  if (!iterating) return;
+  in_eval_mode = false;
+  beginPeriod(true);
 }
 
 }  // namespace papilio::pg

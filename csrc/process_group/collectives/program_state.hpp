@@ -15,7 +15,8 @@ fault::ProgramState programState();
 
 bool inBackwardPass();  // of this thread
 
-void onTrainingMode(bool training);  // Module.train() or Module.eval()
+void markUnmodified();
+void onTrainingMode(bool training);  // train() or eval() of a module with a trained matrix
 void nestUpdate(int change);         // optimizer.step(), without its closure; it may be nested
 void setIterating(bool iterating);   // the body of a job-driven loop
 

@@ -174,16 +174,19 @@ Absences::Watch Submitter::watchAbsences(const RoundShape& shape, const char* op
 // runs alone do not count.
 void Submitter::requireRecalled(const Issue& issue, const RoundShape& shape) {
   const bool moves = shape.kind == OpKind::broadcast || shape.kind == OpKind::allgather;
-  if (!moves || members_.standing() != Standing::alone || shape.numel == 0) return;
+  const bool precedes_job = shape.kind == OpKind::allreduce && !policy_.trainsAlone();
+  if (!(moves || precedes_job) || members_.standing() != Standing::alone || shape.numel == 0)
+    return;
   if (ExemptCalls::active() || modeOverride() >= ModeOverride::tolerant) return;
   if (programState().trains || first_results_->knows(issue.op, issue.outputs)) return;
   // The job's state will replace weights that the script broadcasts, but never an object's bytes.
   const bool may_be_weights = shape.kind == OpKind::broadcast && shape.dtype != DType::uint8;
   TORCH_CHECK_WITH(DistBackendError, may_be_weights, "papilio: rank ", members_.ring().rank,
                    " was restarted and cannot get the result that its ", issue.op,
-                   " had at the job's start, because the members keep only the first ",
+                   " had at the job's start. The members keep the first ",
                    FirstResults::kMostBytes >> 10,
-                   " KiB of such results. Share a seed or a path instead. If this rank's own "
+                   " KiB of such results, once they have created their job. Share a seed or a path "
+                   "instead. If this rank's own "
                    "values will do, make the call inside papilio.tolerant()");
   first_results_->miss(issue.inputs.front().sizes().vec());
 }

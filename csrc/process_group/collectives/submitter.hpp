@@ -65,6 +65,9 @@ class Submitter {
   // What a call of this thread that lacks a rank would get.
   Absences::Watch watchAbsences(const RoundShape& shape, const char* op);
 
+  // Throws if a restarted rank would silently keep its own values in a call of the job's start.
+  void requireRecalled(const Issue& issue, const RoundShape& shape);
+
   bool deviceIdle() const;  // no collective waits for a device
   // Until everything that was issued has reached the engine.
   void settleDevice();
@@ -85,7 +88,6 @@ class Submitter {
   // of this size? (reconfigure() changes it.)
   template <class Make, class Fits>
   WorkPtr submitAny(Issue issue, bool message, Make make, Fits fits);
-  void requireRecalled(const Issue& issue, const RoundShape& shape);
   std::shared_ptr<DeviceQueue> deviceQueue(bool messages) const;  // may be null
   std::shared_ptr<DeviceQueue> openDeviceQueue(bool messages);
 

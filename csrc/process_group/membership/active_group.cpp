@@ -135,6 +135,11 @@ ActiveGroup openGroup(Process& process, const GroupSpec& spec, const Rendezvous&
                   .hierarchical = config.options.hierarchical,
                   .codec = settings.group.codec,
                   .weight = settings.group.weight};
+  config.on_event = [faulty = out.faulty_reducer,
+                     next = std::move(config.on_event)](const fault::Event& event) {
+    if (event.kind == fault::EventKind::equivocation) *faulty = static_cast<int>(event.rank.value);
+    if (next) next(event);
+  };
   chooseGpuPath(process, spec, config, previous, out);
   out.group = process.engine().createGroup(std::move(config));
   return out;

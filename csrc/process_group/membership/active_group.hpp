@@ -41,6 +41,8 @@ struct ActiveGroup {
   std::shared_ptr<GpuAverager> averager;  // null if device tensors are always staged
   std::shared_ptr<CallbackThreads> callbacks;
   std::shared_ptr<engine::Group> group;
+  // The rank that has sent different results to different ranks, or -1.
+  std::shared_ptr<std::atomic<int>> faulty_reducer = std::make_shared<std::atomic<int>>(-1);
 };
 
 // The members need not be connected yet. `previous` may be null.

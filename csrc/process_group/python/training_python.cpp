@@ -113,6 +113,13 @@ void bindTraining(
   m.def("nest_update", &nestUpdate);
   m.def("failed_updates", &failedUpdates);
   m.def("substitutes_in_steps", &substitutesInSteps);
+  m.def("lacked_in_setup", [] {
+    std::vector<std::uint32_t> ranks;
+    lackedInSetup().forEach([&](Rank rank) { ranks.push_back(rank.value); });
+    return ranks;
+  });
+  m.def("evaluates", [] { return programState().phase == fault::Phase::evaluation; });
+  m.def("mark_unmodified", &markUnmodified);
   m.def("set_iterating", &setIterating);
   m.def("on_training_mode", &onTrainingMode);
   m.def("set_adviser", &setPythonAdviser);

@@ -7,6 +7,7 @@ import contextlib
 import functools
 import os
 import sys
+import sysconfig
 import traceback
 from collections.abc import Iterator
 from typing import Any
@@ -20,13 +21,15 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
-from papilio import _native
+from papilio import _environment, _native
 from papilio._backend.runtime import _batch_norm
+from papilio._errors import PeerFailed
 from papilio._options import log
 
 _OWN = ("torch", "papilio")
 
 names_leader = False  # the script has called papilio.leader(), so it may broadcast from there
+is_managed = False  # a callback would move these calls to a live group if a rank were absent
 
 
 @contextlib.contextmanager
@@ -50,7 +53,27 @@ def _nest_update(change: int) -> None:
     _native.load().nest_update(change)
 
 
+@torch._disable_dynamo
+def _require_whole_setup() -> None:
+    """Only now is it clear that the program is no benchmark. An empty slot has no data to add."""
+    if (ranks := _native.load().lacked_in_setup()) and not _is_invited():
+        error = PeerFailed(
+            "papilio: this rank does not train, because a sum before its "
+            f"first step has lacked the ranks {ranks}, and may have added the statistics of their "
+            "data. Start the job again. If an estimate will do, make that call inside "
+            "papilio.tolerant()"
+        )
+        error.ranks = tuple(ranks)
+        error.reason = "dead"
+        raise error
+
+
+def _is_invited() -> bool:
+    return _environment.text("PAPILIO_INVITATION") is not None
+
+
 def _before_step(optimizer: Any, args: tuple, kwargs: dict) -> tuple[tuple, dict] | None:
+    _require_whole_setup()
     _nest_update(1)
     closure = args[1] if len(args) > 1 else kwargs.get("closure")
     if not callable(closure):
@@ -67,12 +90,17 @@ def _before_step(optimizer: Any, args: tuple, kwargs: dict) -> tuple[tuple, dict
     return args, kwargs | {"closure": outside_the_update}
 
 
+def _is_trained(parameter: torch.Tensor | None) -> bool:
+    """A script also calls ``eval()`` on frozen modules and on norm layers, while it trains."""
+    return parameter is not None and parameter.requires_grad and parameter.dim() > 1
+
+
 def _watch_training_mode() -> None:
     train, report = torch.nn.Module.train, _native.load().on_training_mode
 
     @functools.wraps(train)
     def reported(self: torch.nn.Module, mode: bool = True) -> torch.nn.Module:
-        if not torch.compiler.is_compiling():
+        if not torch.compiler.is_compiling() and any(map(_is_trained, self._parameters.values())):
             report(bool(mode))
         return train(self, mode)
 
@@ -100,12 +128,13 @@ def _script_line() -> str:
     """The innermost frame of the user's own code, or else of the library that makes the call."""
     own = tuple(os.path.dirname(sys.modules[name].__file__ or "") + os.sep for name in _OWN)
     frames = [one for one in traceback.extract_stack() if not one.filename.startswith(own)]
-    scripts = [one for one in frames if "-packages" + os.sep not in one.filename]
+    libraries = (sysconfig.get_path("stdlib"), "-packages" + os.sep, "<frozen")
+    scripts = [one for one in frames if not any(part in one.filename for part in libraries)]
     return next((f"{one.filename}:{one.lineno}" for one in (scripts or frames)[-1:]), "a hook")
 
 
 def _advise(group: str, op: str, is_broadcast: bool, reason: str) -> None:
-    if dist.get_rank() != 0 or (is_broadcast and names_leader):
+    if dist.get_rank() != 0 or is_managed or (is_broadcast and names_leader):
         return
     lost, remedy = "a rank", "Divide the work among the ranks of papilio.live_group()"
     if is_broadcast:
@@ -125,3 +154,5 @@ def install() -> None:
     _exempt_ddp()
     _batch_norm.install()
     _native.load().set_adviser(_advise)
+    if _environment.text("PAPILIO_BACKEND") and not _is_invited():
+        _native.load().mark_unmodified()

@@ -40,8 +40,8 @@ class Given(NamedTuple):
     encoded: bytes
 
 
-def _key(group: Group) -> str:
-    return f"{group.view().place}/start/{group.rank}"
+def _key(group: Group, rank: int) -> str:
+    return f"{group.view().place}/start/{rank}"
 
 
 def _encode(entries: Results) -> list:
@@ -59,14 +59,26 @@ def leave(group: Group, complete: bool) -> None:
     """
     entries, links = group.first_results(), group.find(LinkDiscovery)
     if links is None:
-        signed.write(group, keeper.shared(group.store), _key(group), _encode(entries))
+        signed.write(group, keeper.shared(group.store), _key(group, group.rank), _encode(entries))
     elif complete or not links.invited:
         _share(links, entries, own=True)
 
 
+def _common(entries: Results) -> Results:
+    return [(op, outputs if op.startswith(_COMMON) else []) for op, outputs in entries]
+
+
+def _read(group: Group) -> Results | None:
+    """A predecessor that has died before its job began has left nothing, but others have."""
+    for rank in (group.rank, *range(group.size)):
+        results = signed.read(group, keeper.shared(group.store), _key(group, rank))
+        if results is not None:
+            return _decode(results) if rank == group.rank else _common(_decode(results))
+    return None
+
+
 def _share(links: LinkDiscovery, entries: Results, own: bool) -> None:
-    common = [(op, outputs if op.startswith(_COMMON) else []) for op, outputs in entries]
-    links.first_results = json.dumps(_encode(common)).encode()
+    links.first_results = json.dumps(_encode(_common(entries))).encode()
     if own and not all(op.startswith(_COMMON) for op, _ in entries):
         links.backups.put("start", json.dumps(_encode(entries)).encode())
 
@@ -130,8 +142,7 @@ def recall(group: Group) -> None:
     elif links := group.find(LinkDiscovery):
         entries = _fetch(links) or None
     else:
-        results = signed.read(group, keeper.shared(group.store), _key(group))
-        entries = None if results is None else _decode(results)
+        entries = _read(group)
     if entries is None:
         return  # its predecessor ended before anybody could come back
     group.recall(entries)

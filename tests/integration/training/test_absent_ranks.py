@@ -34,7 +34,7 @@ def without_rank_1(source, **options):
 @pytest.mark.quick
 def test_the_phase_of_the_program_decides():
     without_rank_1("""
-add(100), dist.barrier(), dist.broadcast(inputs, 0)
+dist.barrier(), dist.broadcast(inputs, 0)
 raises(lambda: gather(1), "its part")
 raises(lambda: dist.broadcast(inputs[0, 0], 1), "root")
 train(model, optimizer, 0)
@@ -64,7 +64,36 @@ net.train()
 raises(lambda: add(1), "evaluation")
 net(inputs)
 add(1)
+train(model, optimizer, 2)
+
+for frozen in (torch.nn.Linear(8, 8), torch.nn.LSTM(8, 8)):
+    frozen.requires_grad_(False)(inputs)
+    raises(lambda: add(1), "evaluation")
+    train(model, optimizer, 3)
+
+torch.autograd.grad(net.eval()(inputs.requires_grad_()).sum(), inputs)
+raises(lambda: add(1), "evaluation")
+net.train()
+raises(lambda: add(1), "evaluation")
 """)
+
+
+def test_a_sum_without_a_model_goes_on_but_no_training_follows_it():
+    without_rank_1("""
+add(100), add(1)
+with pytest.raises(papilio.PeerFailed, match="before its first step has lacked the ranks .1."):
+    train(model, optimizer, 0)
+assert not optimizer.state
+""")
+
+
+def test_an_unmodified_script_does_not_pass_a_barrier_of_its_setup():
+    source = """
+raises(dist.barrier, "data to prepare")
+train(model, optimizer, 0)
+dist.barrier()
+"""
+    without_rank_1(source, environment={"PAPILIO_BACKEND": "papilio"})
 
 
 def test_what_only_looks_like_an_evaluation_is_none():
@@ -78,6 +107,17 @@ with torch.no_grad():
 (model(inputs) - targets).sum().backward()
 with torch.no_grad():
     add(100)
+
+teacher = torch.nn.Linear(8, 8).requires_grad_(False)
+torch.nn.BatchNorm1d(8).eval()
+outputs = model(inputs)
+with torch.no_grad():
+    targets = teacher.eval()(inputs)
+add(1)
+(outputs - targets).sum().backward()
+optimizer.step()
+teacher.eval()
+add(1)
 
 def closure():
     model(inputs).sum().backward()
@@ -183,6 +223,22 @@ print("the end", file=sys.stderr)
         await_line(ranks[0], "the end")
         (advice,) = (line for line in ranks[0].errors if "will raise PeerFailed" in line)
         assert f"all_reduce at {tmp_path}/script.py:10 " in advice and "evaluation" in advice
+
+
+def test_a_rank_that_dies_before_the_job_gets_the_results_of_the_others():
+    source = """
+dist.all_reduce(counts := torch.tensor([rank + 1]))
+dist.barrier(), dist.barrier()
+die_once(rank == 1)
+job = papilio.attach(model, optimizer)
+result = counts.item()
+"""
+    with Cluster(2) as ranks:
+        ranks[1].send("collective", source=PREAMBLE + source)
+        assert ranks.run(PREAMBLE + source, ranks=[0]) == [3]
+        assert ranks[1].wait(60) == -9
+        ranks.restart(1)
+        assert ranks.run(PREAMBLE + source, ranks=[1]) == [3]
 
 
 START = """

@@ -202,7 +202,7 @@ result = gather_uses.discarded_steps(model, optimizer, {names!r})
 def test_a_step_is_discarded_wherever_its_substitute_goes():
     expected = {"counted": 0, "tolerated": 0, "rewards": 1, "numbers": 1, "objects": 1}
     expected |= {"in_backward": 1, "asynchronous": 1, "functional": 1, "momentum_keys": 1}
-    expected |= {"partial_sums": 1, "from_absent_root": 1, "from_present_root": 0}
+    expected |= {"partial_sums": 1, "from_absent_root": 1, "from_present_root": 0, "distilled": 0}
     with Cluster(3) as ranks:
         answers = without_rank_1(ranks, USES.format(names=list(expected)))
         assert results_of(answers) == [expected] * 2

@@ -29,10 +29,17 @@ TEST(Absence, ABarrierNeedsNobodyAndABroadcastOnlyItsRoot) {
   }
 }
 
+TEST(Absence, TheSetupOfATrainingNeedsAllRanks) {
+  const RoundShape barrier = callOf(OpKind::barrier, 1);
+  EXPECT_EQ(needOf(barrier, {.unmodified = true}), Need::barrier);
+  EXPECT_EQ(needOf(barrier, {.trains = true, .unmodified = true}), Need::none);
+  EXPECT_EQ(answerTo(Need::setup, kBenchmark, false), Answer::fail_training);
+}
+
 TEST(Absence, SumsOfGradientsAndOfBenchmarksGoOn) {
   for (const ReduceOp op : {ReduceOp::sum, ReduceOp::avg, ReduceOp::premul_sum}) {
     EXPECT_EQ(needOf(callOf(OpKind::allreduce, 1000, op), kAfterBackward), Need::none);
-    EXPECT_EQ(needOf(callOf(OpKind::reduce, 1000, op), kBenchmark), Need::none);
+    EXPECT_EQ(needOf(callOf(OpKind::reduce, 1000, op), kBenchmark), Need::setup);
   }
   EXPECT_EQ(needOf(callOf(OpKind::allreduce, 5, ReduceOp::max), kAfterBackward), Need::reduction);
 }
@@ -61,10 +68,10 @@ TEST(Absence, AnUpdateMayOnlyAverageOrAddAFewScalars) {
 }
 
 TEST(Absence, OnlyAStepThatCanBeDiscardedOrTheOptionAvoidsTheError) {
-  EXPECT_EQ(answerTo(kInForward, false), Answer::fail);
-  EXPECT_EQ(answerTo({Phase::forward, true, true}, false), Answer::discard_step);
-  EXPECT_EQ(answerTo(kEvaluating, true), Answer::warn);
-  EXPECT_EQ(answerTo(kInUpdate, true), Answer::fail_update);
+  EXPECT_EQ(answerTo(Need::gather, kInForward, false), Answer::fail);
+  EXPECT_EQ(answerTo(Need::gather, {Phase::forward, true, true}, false), Answer::discard_step);
+  EXPECT_EQ(answerTo(Need::evaluation, kEvaluating, true), Answer::warn);
+  EXPECT_EQ(answerTo(Need::update, kInUpdate, true), Answer::fail_update);
 }
 
 }  // namespace
