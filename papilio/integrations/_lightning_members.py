@@ -1,7 +1,9 @@
 """Lets Lightning's DDP strategy save and evaluate among the members that are present."""
 
+import contextlib
 import functools
-from collections.abc import Callable
+import zlib
+from collections.abc import Callable, Iterable
 from typing import Any
 from unittest import mock
 
@@ -53,6 +55,11 @@ def among_members(base: Any) -> type:
             with papilio.tolerant():  # the members have the same paths and decisions
                 return super().broadcast(obj, src if src in members else min(members))
 
+        def setup(self, trainer: Any) -> None:
+            """Before a test or a prediction, it broadcasts the weights that all members have."""
+            with papilio.tolerant() if self.attached else contextlib.nullcontext():
+                super().setup(trainer)
+
         def reduce_boolean_decision(self, *args: Any, **kwargs: Any) -> bool:
             return tolerantly(super().reduce_boolean_decision, *args, **kwargs)
 
@@ -83,6 +90,10 @@ def gather_metric(state: Any, group: Any = None) -> list:
     return gather_all_tensors(state, group)
 
 
+def _digest(ranks: Iterable[int]) -> int:
+    return zlib.crc32(bytes(ranks))
+
+
 class Evaluation:
     """Runs one of Lightning's loops for validation, tests or predictions on all of its data."""
 
@@ -105,8 +116,10 @@ class Evaluation:
         group = Group.of()
         if self._trainer.sanity_checking or not group.is_member:  # nobody uses these results
             return tolerantly(run)
-        members = list(group.gather().everyone)
-        if members != (self._members or list(range(group.size))):
+        # A rank that was away has another split than the members, and a new split has collectives.
+        splits = group.gather(_digest(self._members or range(group.size))).everyone
+        members = list(splits)
+        if set(splits.values()) != {_digest(members)}:
             self._loop._combined_loader = None
         self._members = members
         with mock.patch.object(_program, "is_managed", True):

@@ -17,6 +17,7 @@ from transformers.trainer_utils import get_last_checkpoint
 
 import papilio
 from papilio._backend.group.group import Group
+from papilio._backend.runtime import _program
 from papilio._internet.member import is_invited
 from papilio._state import companions, fsdp
 from papilio.integrations import _callback, _grouped_data
@@ -100,12 +101,18 @@ class _Progress:
             vars(callback).update(state["callbacks"].get(name, {}))
 
 
+def _evaluate(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+    with papilio.tolerant():  # an output counts only if it lacks no data
+        output = _evaluate_all(trainer, *args, **kwargs)
+    _program.end_evaluation()
+    return output
+
+
 def _evaluate_all(trainer: Any, evaluate: Callable, loader: Any, *args: Any, **kwargs: Any) -> Any:
     """The Trainer splits the data among all ranks. Without one, each member evaluates all of it."""
     group = Group.of()
     if len(group.gather().everyone) == group.size:
-        with papilio.tolerant():  # the next line decides whether the output counts
-            output = evaluate(loader, *args, **kwargs)
+        output = evaluate(loader, *args, **kwargs)
         if len(group.gather().everyone) == group.size:
             return output
     dataset = loader.dataset
@@ -189,7 +196,7 @@ class PapilioCallback(AttachingCallback, TrainerCallback):
             course.resume(place)
         TrainerLoop(trainer, course, loader)
         course.save_at_exit(functools.partial(_save_at_exit, trainer))
-        wrap(trainer, "evaluation_loop", functools.partial(_evaluate_all, trainer))
+        wrap(trainer, "evaluation_loop", functools.partial(_evaluate, trainer))
         wrap(trainer, "_save_checkpoint", functools.partial(self._save_place, trainer, course))
         wrap(trainer, "_get_num_items_in_batch", functools.partial(_count_tokens, trainer))
         wrap(trainer, "save_model", _save_as_leader)

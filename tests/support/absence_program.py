@@ -95,8 +95,9 @@ class Sliced(torch.optim.Optimizer):
     @torch.no_grad()
     def step(self):
         for parameter in self.param_groups[0]["params"]:
-            own = dist.get_rank()
-            parameter.chunk(RANKS)[own].sub_(RATE * parameter.grad.chunk(RANKS)[own])
+            if parameter.grad is not None:  # a job has discarded the step otherwise
+                own = dist.get_rank()
+                parameter.chunk(RANKS)[own].sub_(RATE * parameter.grad.chunk(RANKS)[own])
         if self.how.endswith("inside"):
             self.share()
 
