@@ -33,8 +33,9 @@ def _summary(replica: Replica, thing: Any) -> list:
     ]
 
 
-def find_drift(job: Job) -> dict[int, str]:
-    """A collective. Describes each validator that differs from its lowest counterpart."""
+def find_drift(job: Job) -> dict[int, tuple[bool, str]]:
+    """A collective. Says of each validator that differs from its lowest counterpart whether its
+    tensors do, and describes the difference."""
     own = {
         name: _summary(job.replica, thing)
         for name, thing in job.replica.things.items()
@@ -46,7 +47,8 @@ def find_drift(job: Job) -> dict[int, str]:
         first = next(one for one in job.membership.layout.counterparts_of(rank) if one in rows)
         for name in sorted(row.keys() & rows[first].keys()):
             ours, theirs = row[name], rows[first][name]
-            if ours[0] != theirs[0] or Sketch(*ours[1:]).differs(Sketch(*theirs[1:])):
-                kind = name.rpartition("_")[0]
-                found[rank] = f"the {kind} of rank {rank} differs from that of rank {first}"
+            in_tensors = Sketch(*ours[1:]).differs(Sketch(*theirs[1:]))
+            if in_tensors or (ours[0] != theirs[0] and rank not in found):
+                text = f"the {name.rpartition('_')[0]} of rank {rank} differs from that of rank"
+                found[rank] = (in_tensors, f"{text} {first}")
     return found

@@ -365,15 +365,15 @@ class SyncTraining:
         self.stragglers.too_slow = False
         self.stragglers.restart_clock()
 
-    def _find_drift(self) -> dict[int, str]:
+    def _find_drift(self) -> dict[int, tuple[bool, str]]:
         are_equal = self.gradients.measures and self._per_rank.likeness == Likeness.EQUAL
         return find_drift(self.job) if are_equal and self.job.position.step > 0 else {}
 
     def compare_objects(self) -> None:
         """A collective. The check covers only the model and the optimizers."""
-        drift = next(iter(self._find_drift().values()), "")
+        in_tensors, drift = max(self._find_drift().values(), default=(False, ""))
         cause = f"{drift}, and the checkpoint of this step has only one of them"
-        self.loop.saver.stop = (cause, REMEDY) if drift else ()
+        self.loop.saver.stop = (cause, REMEDY) if in_tensors else ()
         if drift and self._membership.rank == self._membership.members[0]:
             self._replica.say_once(f"{drift}, but a returning rank gets only one of them. {REMEDY}")
 
