@@ -181,3 +181,11 @@ def test_diloco_refuses_what_would_go_wrong(tmp_path):
         ranks[0].send("collective", source=REFUSALS.format(list(cases.values()), str(tmp_path)))
         (errors,) = results_of([ranks[0].receive(100)])
     assert all(text in error for text, error in zip(cases, errors, strict=True))
+
+
+def test_diloco_resumes_an_edited_training_only_if_it_is_asked_to(tmp_path):
+    train = functools.partial(run, "transformers", tmp_path, callback="diloco", num_train_epochs=1)
+    step = train()[0]["step"]
+    with pytest.raises(AssertionError, match="does not resume from .* Remove that folder"):
+        train(learning_rate=1e-3)
+    assert train(learning_rate=1e-3, resume=step)[0]["step"] == step
