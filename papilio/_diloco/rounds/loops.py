@@ -268,10 +268,15 @@ class DiLoCoLoops:
             for optimizer in self._replica.optimizers:
                 optimizer.zero_grad()
 
-    def _lend_placeholders(self, order: Order) -> Iterator[Any]:
-        self._job.order = order
+    def _lend_placeholders(self, order: Order, epoch: int) -> Iterator[Any]:
+        """The job may be past its last epoch, for which a dataset need not have any data."""
+        position, self._job.order = self._job.position, order
         try:
-            order.follow(joined=False)
+            current, position.epoch = position.epoch, epoch
+            try:
+                order.follow(joined=False)
+            finally:
+                position.epoch = current
             source = order.source if order.reader is None else order.reader
             with self._without_effect():
                 for _ in range(order.accumulate):
@@ -336,12 +341,13 @@ class DiLoCoLoops:
             if outermost and self._job.only_serves("job.batches()"):
                 return self._finish("job.batches()")
             self.was_stopped = False
+            epoch = self._job.position.epoch
             try:
                 yield from self._loop.batches(loader, accumulate, self._deal, repeatable=False)
             except _Stopped:
                 self.was_stopped = True
             if self._order and not self.should_stop and self._enter_body():
-                yield from self._lend_placeholders(self._order)
+                yield from self._lend_placeholders(self._order, epoch)
             if outermost:
                 self._finish(self._loop.place)
 

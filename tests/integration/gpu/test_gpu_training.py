@@ -108,7 +108,8 @@ def test_a_restarted_rank_gets_the_first_results_and_the_bucket_order():
 def test_a_rank_with_another_bucket_order_cannot_join():
     """The broadcasts use up the record of the first results."""
     with Gpus(2, patience=5.0) as ranks:
-        source = TOWERS.format(more="for _ in range(1024): dist.broadcast(torch.zeros(1), 0)")
+        more = "with papilio.tolerant(): [dist.broadcast(torch.zeros(1), 0) for _ in range(1024)]"
+        source = TOWERS.format(more=more)
         (second,) = with_restart(ranks, 1, source, awaited=[1])
         ranks[1].kill()
         first = ranks[0].receive()

@@ -38,9 +38,15 @@ loader = torch.utils.data.DataLoader(torch.arange(24.0).view(12, 2).sin(), 4)
 counted = []
 
 
+def is_awaited():
+    """The founder waits at the end only for a validator whose heartbeat it has seen."""
+    has_arrived = (folder / "arrived").exists()
+    return has_arrived and (sys.argv[3] == "miner" or job._job.membership.latecomers())
+
+
 def train(batch):
-    if dist.get_rank() == 0:
-        wait_for("arrived")
+    while dist.get_rank() == 0 and not counted and not is_awaited():
+        time.sleep(0.02)  # poll: the test's time limit ends it
     (loss := (model(batch) - batch).square().mean()).backward()
     optimizer.step()
     optimizer.zero_grad()

@@ -19,7 +19,8 @@ CASES = ["epochs-validator", "steps-validator", "epochs-miner", "steps-miner"]
 @pytest.mark.parametrize("case", tiers.cases(CASES, ci=CASES[:1]))
 def test_a_volunteer_that_arrives_after_the_loop_has_its_variables(case, tmp_path):
     loop, role = case.split("-")
-    with InvitedJob(None, tmp_path, [SCRIPT, loop, tmp_path], env={"PAPILIO_PATIENCE": 60}) as job:
+    command = [SCRIPT, loop, tmp_path, role]
+    with InvitedJob(None, tmp_path, command, env={"PAPILIO_PATIENCE": 60}) as job:
         job.prints_failures = True
         founder = job.run_rank(OWNER, job.create(4))
         late = job.run_rank(1, job.issue(1, "anna", role=role))

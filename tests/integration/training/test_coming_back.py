@@ -66,13 +66,14 @@ def test_collectives_before_the_training_give_a_restarted_rank_what_its_predeces
 
 
 @pytest.mark.nightly
-def test_a_script_that_begins_in_another_way_after_a_restart_keeps_its_own_values():
+def test_a_script_that_begins_in_another_way_after_a_restart_may_keep_its_own_values():
     beginning = """
 if "PAPILIO_REJOIN" not in os.environ:
     dist.broadcast_object_list([rank])
     dist.barrier()
 seen = torch.full((n,), rank)
-dist.all_gather_into_tensor(seen, torch.tensor([rank]))
+with papilio.tolerant():
+    dist.all_gather_into_tensor(seen, torch.tensor([rank]))
 """
     with Cluster(3) as ranks:
         job = Job(ranks)

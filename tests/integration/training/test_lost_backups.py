@@ -6,10 +6,11 @@ import signal
 import pytest
 import torch
 import torch.distributed as dist
-from cluster import Cluster
+from cluster import Cluster, wait_until
 from scripts import die_once, train, usual
 
 import papilio
+from papilio._job.checkpoints.joint_backups import EMPTY
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -29,6 +30,14 @@ class Reader:
         self.position = state["position"]
 
 
+def await_backup(membership, is_empty):
+    """Over links, rank 1 sends its backups to the two others, at a limited rate."""
+    membership.watch.write_backup()
+    if membership.links and is_empty and dist.get_rank() != 1:
+        wait_until(lambda: (membership.links.backups.held(1) or [0, b""])[1] == EMPTY)
+    dist.barrier()
+
+
 def read(death, grows_at, confirms=False):
     """Rank 1 dies. Returns the position after ``attach()``, or the refusal."""
     os.environ["PAPILIO_NEW_STATE"] = str(int(confirms))
@@ -37,9 +46,9 @@ def read(death, grows_at, confirms=False):
     first = reader.position
     try:
         for step in job.steps(10**6):
-            if step == death and dist.get_rank() == 1:
-                job._job.membership.watch.write_backup()
-                die_once(True)
+            if step == death and job.joined and not job.states_received:
+                await_backup(job._job.membership, is_empty=grows_at < death)
+                die_once(dist.get_rank() == 1)
             if job.joined and job.states_received:
                 job.values["returned"] = True
             reader.position += 1
