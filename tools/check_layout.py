@@ -126,13 +126,15 @@ PURE_MODULES = {f"papilio.{name}" for name in [
     "_job.audits.evidence", "_job.audits.outcomes", "_job.audits.trail",
     "_diloco.records", "_diloco.rules", "_miners.rules",
     "_internet.founding", "_internet.open.limits",
-    "_launch.recovery.catalog", "_launch.recovery.rules", "_launch.hang_rules",
+    "_launch.recovery.budget", "_launch.recovery.coordinator", "_launch.recovery.policy",
+    "_launch.recovery.listing", "_launch.recovery.journal", "_launch.recovery.catalog",
+    "_launch.recovery.resume", "_launch.hang_rules", "_launch.nodes.orders",
     "_launch.nodes.messages", "_launch.nodes.rules", "_job.upkeep.hang_rules",
     "_job.checkpoints.write_rules",
 ]}  # fmt: skip
 PURE_IMPORTS = {
     "bisect", "collections", "dataclasses", "enum", "functools", "itertools", "json", "math",
-    "random", "re", "statistics", "typing", "zlib", "papilio._native",
+    "operator", "random", "re", "statistics", "typing", "zlib", "papilio._native",
     "papilio._backend.runtime._status",
 }  # fmt: skip
 OWN = ("self", "super()")  # the package's classes have private members with the backend's names

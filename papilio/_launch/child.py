@@ -33,7 +33,7 @@ class Child:
         self.ended: float | None = None
         self.saved_at = -math.inf  # when a save last advanced
         self._saved = 0
-        self._work = 0.0
+        self._meter = activity.Meter(process.pid)
         self._sampled_at = self.started
         self._kill_at = math.inf
         self._is_hung = False
@@ -113,9 +113,7 @@ class Child:
         pid = self._beating_pid
         has_worked = True
         if others.are_waiting or self.watch.is_silent or others.have_ended:
-            before = self._work
-            self._work = activity.work_of(self.process.pid)
-            has_worked = abs(self._work - before) > elapsed
+            has_worked = self._meter.has_worked(elapsed)
         return Sample(
             record.beats if pid else None,
             record.limit,

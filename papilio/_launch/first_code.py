@@ -3,11 +3,13 @@
 import collections
 import contextlib
 import importlib.metadata
+import importlib.util
 import itertools
 import json
 import os
 import pathlib
 import shutil
+import struct
 import sys
 import tempfile
 import time
@@ -68,10 +70,21 @@ def _read(path: str) -> bytes | None:
     return None
 
 
+def _was_imported(path: str) -> bool | None:
+    """Whether Python has last compiled the file as it is now. None if it has left no trace."""
+    with contextlib.suppress(OSError), open(importlib.util.cache_from_source(path), "rb") as cached:
+        status = os.stat(path)
+        stamp = struct.pack("<II", int(status.st_mtime) % 2**32, status.st_size % 2**32)
+        return cached.read(16)[8:] == stamp
+    return None
+
+
 class FirstCode:
     def __init__(self, script: str | None) -> None:
         """``script`` is None if the ranks run a module."""
         self._sources: dict[str, bytes] = {}
+        self._script = os.path.realpath(script) if script else None
+        self._is_settled = False
         self._is_complete = True
         self._folder: pathlib.Path | None = None
         self._pinned: list[str] = []
@@ -87,8 +100,21 @@ class FirstCode:
         except TimeoutError:
             self._is_complete = False
 
+    def settle(self, has_begun: bool) -> None:
+        """Takes the modules that the script has generated and imported on its way to the first
+        step, in place of an earlier run's. Only the first call counts."""
+        if self._is_settled:
+            return
+        self._is_settled = True
+        for path, first in self._sources.items():
+            if path != self._script and (content := _read(path)) not in (None, first):
+                was_imported = _was_imported(path)
+                if was_imported or (has_begun and was_imported is None):
+                    self._sources[path] = content or b""
+
     def variables(self) -> dict[str, str]:
         """For a restarted rank. They are empty while no file has changed."""
+        self.settle(has_begun=False)
         if not self._is_complete:
             self._is_complete = True
             say(

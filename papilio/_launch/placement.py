@@ -23,13 +23,15 @@ class Placement:
     node_rank: int | None = 0  # None if the launchers assign it among themselves
     address: str = LOOPBACK
     run_id: str = ""
+    fewest_nodes: int = dataclasses.field(default=0, kw_only=True)  # if they are fewer than all
     spare_nodes: int = 0  # their node ranks begin at ``nodes``
     node_timeout: float = NODE_TIMEOUT
 
     @property
     def description(self) -> str:
         """What all nodes of a job must agree on."""
-        return f"job {self.run_id!r} ({self.nodes} nodes with {self.nproc} ranks each)"
+        fewest = f"{self.fewest_nodes} to " if self.fewest_nodes else ""
+        return f"job {self.run_id!r} ({fewest}{self.nodes} nodes with {self.nproc} ranks each)"
 
 
 def first_host(hostlist: str) -> str:
@@ -50,14 +52,17 @@ def _nodes(options: argparse.Namespace, environment: Mapping[str, str]) -> int:
         single = options.standalone or options.nproc is not None
         started = 1 if single else _integer(environment, "SLURM_STEP_NUM_NODES") or 1
         return started - options.spare_nodes
-    if not (found := re.fullmatch(r"([1-9]\d*)(:\1)?", options.nnodes)):
-        raise ValueError(
-            f"--nnodes {options.nnodes}: must be one positive number; a job starts with all of "
-            "its nodes and continues without those that fail"
-        )
-    if options.standalone and found[1] != "1":
+    most = _node_range(options.nnodes)[1]
+    if options.standalone and most != 1:
         raise ValueError(f"--standalone runs on one node, but --nnodes is {options.nnodes}")
-    return int(found[1])
+    return most
+
+
+def _node_range(text: str) -> tuple[int, int]:
+    found = re.fullmatch(r"([1-9]\d*)(?::(\d+))?", text)
+    if not found or int(found[1]) > int(found[2] or found[1]):
+        raise ValueError(f"--nnodes {text}: must be a positive number, or MIN:MAX")
+    return int(found[1]), int(found[2] or found[1])
 
 
 def _node_rank(options: argparse.Namespace, nodes: int, env: Mapping[str, str]) -> int | None:
@@ -90,6 +95,12 @@ def _endpoint(options: argparse.Namespace) -> tuple[str | None, int | None]:
 
 def place(options: argparse.Namespace, environment: Mapping[str, str]) -> Placement:
     """Flags override variables. Raises ValueError with a message for the user."""
+    fewest, most = _node_range(options.nnodes or "1")
+    fixed = _place_all(options, environment)
+    return dataclasses.replace(fixed, fewest_nodes=fewest if fewest < most else 0)
+
+
+def _place_all(options: argparse.Namespace, environment: Mapping[str, str]) -> Placement:
     nproc = options.nproc or options.nproc_per_node or 1
     nodes = _nodes(options, environment)
     if nodes * nproc > MAX_RANKS:

@@ -108,7 +108,7 @@ class Processes(contextlib.ExitStack):
         arguments: Sequence[str],
     ) -> None:
         """``generation`` is not 0 on a node that has replaced another. Raises CannotStart."""
-        is_restart = rank in self.children or generation
+        is_restart = restarts or generation
         earlier_code = self._first_code.variables() if self._first_code and is_restart else {}
         try:
             descriptor = self._records[rank] = _native.keys().memfd_create("papilio-heartbeat")
@@ -130,6 +130,10 @@ class Processes(contextlib.ExitStack):
             pipe = Pipe(rank, file, sink)
             child.pipes.append(pipe)
             self._selector.register(file, selectors.EVENT_READ, pipe)
+
+    def on_training(self) -> None:
+        if self._first_code is not None:
+            self._first_code.settle(has_begun=True)
 
     def running(self) -> list[Child]:
         return [child for child in self.children.values() if child.ended is None]

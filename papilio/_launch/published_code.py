@@ -13,7 +13,7 @@ import os
 import pathlib
 import shutil
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 _INDEX = "copies.json"
@@ -57,9 +57,40 @@ def _redirect(copies: Mapping[str, str]) -> None:
     importlib.machinery.SourceFileLoader.get_code = get_published_code  # type: ignore[method-assign, assignment]
 
 
+class _Vanished:
+    """Finds the modules and packages that have been renamed or deleted since."""
+
+    def __init__(self, copies: Mapping[str, str]) -> None:
+        paths = list(map(pathlib.Path, copies))
+        self._paths = {str(one) for path in paths for one in (path, *path.parents)}
+        self._names = {pathlib.Path(path).stem for path in self._paths}
+
+    def find_spec(self, name: str, path: Sequence[str] | None, _: object = None) -> Any:
+        if (tail := name.rpartition(".")[2]) not in self._names:
+            return None
+        folders = list(sys.path if path is None else path)
+        for index, folder in enumerate(folders):
+            base = os.path.join(os.path.realpath(folder), tail)
+            files = [one for one in (f"{base}/__init__.py", f"{base}.py") if one in self._paths]
+            if not (files or base in self._paths) or os.path.exists([*files, base][0]):
+                continue
+            # Any module precedes a package without __init__.py.
+            rivals = folders[:index] if files else folders
+            if (rival := importlib.machinery.PathFinder.find_spec(name, rivals)) and rival.loader:
+                return None
+            if files:
+                return importlib.util.spec_from_file_location(name, files[0])
+            namespace = importlib.machinery.ModuleSpec(name, None, is_package=True)
+            namespace.submodule_search_locations = [base]
+            return namespace
+        return None
+
+
 def _start() -> None:
     folder = pathlib.Path(__file__).parent
-    _redirect(json.loads((folder / _INDEX).read_bytes()))
+    copies = json.loads((folder / _INDEX).read_bytes())
+    _redirect(copies)
+    sys.meta_path.insert(sys.meta_path.index(importlib.machinery.PathFinder), _Vanished(copies))
     sys.path[:] = [entry for entry in sys.path if pathlib.Path(entry) != folder]
     hidden = importlib.machinery.PathFinder.find_spec(__name__)  # the installation's own
     if hidden and hidden.loader:

@@ -2,11 +2,19 @@
 
 import argparse
 import contextlib
+import secrets
 import signal
 import time
 
+from papilio._backend.runtime import _step_table
 from papilio._backend.runtime._notes import Note
-from papilio._backend.runtime._status import EXIT_ALL_FAILED, EXIT_REFUSED, EXIT_SOME_FAILED
+from papilio._backend.runtime._status import (
+    EXIT_ALL_FAILED,
+    EXIT_REFUSED,
+    EXIT_SOME_FAILED,
+    CannotStart,
+)
+from papilio._backend.runtime._step_table import StepTable
 from papilio._launch import clock
 from papilio._launch.child import DUMP_TIME, Child
 from papilio._launch.hang_rules import Others
@@ -15,9 +23,13 @@ from papilio._launch.nodes.messages import Condition
 from papilio._launch.open_job import FounderJob
 from papilio._launch.output import describe_exit, say
 from papilio._launch.processes import Processes
-from papilio._launch.recovery.supervisor import Action, Supervisor
+from papilio._launch.recovery import flags
+from papilio._launch.recovery.coordinator import Limits
+from papilio._launch.recovery.disk import Disk
+from papilio._launch.recovery.policy import Action, Policy
+from papilio._launch.recovery.supervisor import Supervisor
+from papilio._launch.recovery.watcher import Watcher
 from papilio._launch.rendezvous import Rendezvous, Replaced
-from papilio._launch.restarts import Restarts
 from papilio._launch.stopping import Stopping
 
 _LOOK = 0.25  # seconds that the launcher sleeps at most
@@ -53,6 +65,29 @@ def _wait_as_spare(rendezvous: Rendezvous, processes: Processes, timeout: float)
     return 128 + processes.signals.stops[0]
 
 
+def _supervisor_for(
+    options: argparse.Namespace, rendezvous: Rendezvous | InvitedJob, table: StepTable
+) -> Supervisor:
+    limits = Limits(options.restarts, len(rendezvous.ranks), keep_going=options.keep_going)
+    if isinstance(rendezvous, InvitedJob):
+        return Supervisor(Policy(clock.now(), "", rendezvous.ranks, limits), table, None, None, say)
+    placement, name = rendezvous.placement, secrets.token_hex(8)
+    limits = limits._replace(
+        nodes=placement.nodes,
+        fewest_nodes=placement.fewest_nodes or placement.nodes,
+        pattern=options.checkpoints,
+        checkpoint_wait=options.checkpoint_wait,
+        node_wait=options.join_timeout,
+    )
+    policy = Policy(clock.now(), name, rendezvous.place, limits, bool(rendezvous.generation))
+    watcher = None
+    if options.checkpoints and rendezvous.place == 0:
+        job = f"{placement.description} at {placement.address}:{placement.port}"
+        disk = Disk(options.checkpoints, job if placement.nodes > 1 else name)
+        watcher = Watcher(options.checkpoints, disk, flags.names_checkpoint(options), say)
+    return Supervisor(policy, table, watcher, rendezvous, say)
+
+
 class Launcher:
     """Runs the ranks of one place. ``run()`` returns the exit status, or raises Replaced."""
 
@@ -64,14 +99,14 @@ class Launcher:
         self._processes = processes
         self._running = processes.running
         self._signals = processes.signals
-        self._restarts = Restarts(rendezvous.ranks, options.restarts, rendezvous.has_all_ranks)
         self._stopping = Stopping(processes, options.grace, isinstance(rendezvous, InvitedJob))
         self._rendezvous = rendezvous
+        self._table = StepTable.create(watches_checkpoints=bool(options.checkpoints))
+        self._supervisor = _supervisor_for(options, rendezvous, self._table)
+        self._policy = self._supervisor.policy
         self._cluster: Rendezvous | None = None  # if there are other nodes
-        self._supervisor: Supervisor | None = None
-        if isinstance(rendezvous, Rendezvous):
-            self._supervisor = Supervisor(options, rendezvous)
-            self._cluster = None if rendezvous.has_all_ranks else rendezvous
+        if isinstance(rendezvous, Rendezvous) and not rendezvous.has_all_ranks:
+            self._cluster = rendezvous
         self._store = self._cluster.store if self._cluster else None  # that the ranks know
         self._other_nodes: list[Condition] = []
         self._notes: set[Note] = set()  # of any rank
@@ -81,47 +116,58 @@ class Launcher:
         self._next_check = 0.0
 
     @property
-    def _active_supervisor(self) -> Supervisor | None:
-        """It restarts all ranks together, and then no rank restarts by itself."""
-        return self._supervisor if self._supervisor and self._supervisor.is_active else None
-
-    @property
     def _is_leaving(self) -> bool:
         return bool(self._signals.stops) or self._makes_way or self._came_too_late
 
-    def _start(self, rank: int, rejoins: bool = False, restarts: int | None = None) -> None:
-        if restarts is None:
-            restarts = self.children[rank].restarts + 1
+    def _start(self, rank: int, restarts: int, rejoins: bool = False) -> None:
+        order, options = self._policy.order, self.options
         variables = {
             "TORCHELASTIC_RESTART_COUNT": str(restarts),
             "RANK": str(rank),
-            "LOCAL_RANK": str(rank - self._rendezvous.ranks.start),
+            "LOCAL_RANK": str(rank - self._policy.ranks.start),
             # A restarted rank takes the place of its predecessor (papilio.attach).
             "PAPILIO_REJOIN": "1" if rejoins else "0",
         }
-        variables |= self._cluster.place_variables() if self._cluster else {}
-        variables |= self._supervisor.variables if self._supervisor else {}
-        arguments = self._supervisor.arguments if self._supervisor else []
+        if isinstance(self._rendezvous, Rendezvous):
+            counts_steps = order.restarts or options.backend
+            variables[_step_table.VARIABLE] = self._table.path if counts_steps else ""
+        variables |= self._cluster.place_variables(order.places) if self._cluster else {}
+        arguments = flags.resume_arguments(options, order.checkpoint)
         generation = self._cluster.generation if self._cluster else 0
         self._processes.start(rank, restarts, generation, variables, arguments)
 
     def _start_all(self) -> None:
-        rendezvous = self._rendezvous
-        self._restarts = Restarts(rendezvous.ranks, self.options.restarts, rendezvous.has_all_ranks)
+        order = self._policy.order
+        if order.checkpoint and not flags.matches(self.options.checkpoints, order.checkpoint):
+            raise CannotStart(
+                f"the first node resumes from {order.checkpoint!r}, which does not match this "
+                "node's --checkpoints; give all nodes the same flags"
+            )
+        counts = [child.restarts + 1 for child in self.children.values()]
+        restarts = max([0, order.attempt.number - 1, *counts])
+        self.children.clear()
         self._stopping.reset()
-        for rank in rendezvous.ranks:
-            self._start(rank, restarts=self._supervisor.restarts if self._supervisor else 0)
+        for rank in self._policy.ranks:
+            self._start(rank, restarts)
         self._processes.spares.fill()
         pids = [f"{c.rank} = pid {c.process.pid}" for c in self.children.values()]
-        say(f"{rendezvous.summary}, ranks {', '.join(pids)}")
+        say(f"{self._rendezvous.summary}, ranks {', '.join(pids)}")
+
+    def _start_due(self) -> None:
+        why = self._rendezvous.data_fault() if isinstance(self._rendezvous, FounderJob) else None
+        due = self._policy.take_due(clock.now(), may_start=not why)
+        if why:
+            return say(f"rank {', '.join(map(str, due))} is not restarted, because {why}")
+        for rank in due:
+            self._start(rank, self.children[rank].restarts + 1, rejoins=True)
+        self._processes.spares.fill()
 
     def _read_notes(self) -> None:
         for rank, note in self._processes.inbox.take():
-            self._notes.add(note)
-            self.children[rank].notes.add(note)
-            if self.children[rank].ended is None:
-                self._restarts.on_note(rank, note)
-                if self._supervisor:
+            if child := self.children.get(rank):
+                self._notes.add(note)
+                child.notes.add(note)
+                if child.ended is None:
                     self._supervisor.on_note(rank, note)
 
     def _reap(self, child: Child) -> None:
@@ -132,18 +178,16 @@ class Launcher:
         self._processes.bury(child)
         refused = status == EXIT_REFUSED or (Note.REFUSED in child.notes and status != 0)
         if refused and isinstance(self._rendezvous, InvitedJob):
+            self._supervisor.on_exit(clock.now(), child.rank, status, is_final=True)
             return say(f"rank {child.rank} is not restarted, because the job refuses it")
         lifetime = clock.now() - child.started
+        restart = self._supervisor.on_exit(clock.now(), child.rank, status)
         self._rendezvous.on_rank_ended(child.rank)
-        restart = self._restarts.on_exit(child.rank, status, lifetime, time.monotonic())
-        if self._supervisor:
-            self._supervisor.on_exit(child.rank, status)
-        supervisor = self._active_supervisor
-        if status == 0 or (supervisor and supervisor.is_stopping):
+        if status == 0 or self._policy.is_stopping:
             return
         if self._is_leaving:
             what = "; it was asked to stop"
-        elif supervisor:
+        elif self._policy.follows_orders:
             what = ""
         elif restart:
             what = f"; restart {restart.number} of {self.options.restarts}"
@@ -157,13 +201,14 @@ class Launcher:
             f"{lifetime:.1f} s{what}"
         )
 
-    def _supervise(self, supervisor: Supervisor) -> None:
-        running = self._running()
-        match supervisor.look({child.rank: child.process.pid for child in running}):
-            case Action.START if not self._is_leaving:
+    def _supervise(self) -> None:
+        match self._supervisor.look(clock.now(), [child.process.pid for child in self._running()]):
+            case Action.START_ALL:
                 self._start_all()
+            case Action.START_DUE:
+                self._start_due()
             case Action.TERMINATE:
-                self._dump_stacks(supervisor.stalled_for)
+                self._dump_stacks(clock.now() - self._supervisor.stepped_at)
                 self._stopping.terminate()
             case Action.KILL:
                 self._stopping.kill()
@@ -175,23 +220,6 @@ class Launcher:
             say(f"no step has ended for {stalled_for:.0f} s; the remaining ranks' stacks follow")
             time.sleep(DUMP_TIME)
 
-    def _restart(self) -> None:
-        if self._restarts.job_must_restart(bool(self._running())):
-            assert self._supervisor is not None
-            say(
-                "no running rank has the job's state, so all ranks start again; they resume from "
-                "the newest checkpoint if the script has one"
-            )
-            self._processes.kill_all()
-            self._supervisor.on_job_restart()
-            self._restarts.restart_job(time.monotonic())
-        if due := self._restarts.take_due(time.monotonic()):
-            if isinstance(self._rendezvous, FounderJob) and (why := self._rendezvous.data_fault()):
-                return say(f"rank {', '.join(map(str, due))} is not restarted, because {why}")
-            for rank, rejoins in due.items():
-                self._start(rank, rejoins)
-            self._processes.spares.fill()
-
     def _find_hangs(self) -> None:
         children = list(self.children.values())
         running = self._running()
@@ -199,10 +227,9 @@ class Launcher:
         is_silent_elsewhere = self._rendezvous.has_all_ranks or (
             bool(self._other_nodes) and all(Condition.SILENT in node for node in self._other_nodes)
         )
-        supervisor = self._supervisor
-        have_failed = bool(supervisor and supervisor.has_losses)
+        have_failed = bool(self._policy.lost)
         is_last = len(running) == 1 < len(children) and self._rendezvous.has_all_ranks
-        have_ended = is_last or bool(supervisor and supervisor.is_ending)
+        have_ended = is_last or self._policy.order.is_ending
         have_ended |= bool(self._cluster and self._cluster.is_over)
         nodes = [self._condition(), *self._other_nodes]
         are_waiting = any(Condition.WAITING in node for node in nodes)
@@ -212,16 +239,14 @@ class Launcher:
 
     @property
     def _is_saving(self) -> bool:
-        supervisor = self._active_supervisor
-        return self._stopping.is_saving or bool(supervisor and supervisor.is_saving)
+        return self._stopping.is_saving or self._supervisor.is_saving(clock.now())
 
     def _condition(self) -> Condition:
         running = self._running()
         members = [child for child in running if Note.MEMBER in child.notes]
-        lacks_rank = self._restarts.has_given_up and Note.RECOVERS in self._notes
         facts = {
             Condition.COMPLETE: len(members) == len(self._rendezvous.ranks),
-            Condition.OUT_OF_RESTARTS: lacks_rank,
+            Condition.OUT_OF_RESTARTS: self._policy.has_given_up,
             Condition.SILENT: running and all(child.watch.is_silent for child in running),
             Condition.SAVING: self._is_saving,
             Condition.WAITING: any(child.watch.is_waiting for child in running),
@@ -241,8 +266,10 @@ class Launcher:
             self._makes_way = True
             self._stopping.terminate()
         has_trained = self._notes & {Note.MEMBER, Note.OTHER_BACKEND}
-        if cluster.generation and not has_trained and cluster.is_over:
-            say("the job has ended before the ranks of this spare node could enter it")
+        is_left_out = self._policy.order.attempt.number and not self._policy.ranks
+        is_late = is_left_out or (cluster.generation and not has_trained)
+        if is_late and cluster.is_over and self._policy.status is None:
+            say("the job has ended before the ranks of this node could enter it")
             self._came_too_late = True
             self._processes.kill_all()
 
@@ -251,44 +278,34 @@ class Launcher:
         for child in self._running():
             child.record.store = f"{host} {port}".encode()
             # torch would call the old address until its timeout.
-            if not (child.notes or self._active_supervisor or self._is_leaving):
+            if not (child.notes or self._policy.follows_orders or self._is_leaving):
                 self._processes.bury(child)
-                self._start(child.rank, restarts=child.restarts)
+                self._start(child.rank, child.restarts)
 
     def _leave(self) -> None:
         """An unmodified script that SIGTERM would simply kill may first reach a checkpoint."""
         stops = self._signals.stops
-        supervisor = self._active_supervisor
         self._stopping.begin()
-        if supervisor and not self._has_left and stops == [signal.SIGTERM]:
+        if not self._has_left and stops == [signal.SIGTERM]:
             saves_itself = any(child.handles_sigterm for child in self._running())
-            if not saves_itself and supervisor.postpones_stop(self._stopping.grace):
-                return self._supervise(supervisor)
-        if self._supervisor:
-            self._supervisor.leave([child.process.pid for child in self._running()])
+            grace = self._stopping.grace
+            if not saves_itself and self._supervisor.postpones_stop(clock.now(), grace):
+                return
+        self._supervisor.leave()
         self._has_left = True
         self._stopping.forward_stops()
 
-    def _has_work(self) -> bool:
-        if self._running() or self._is_leaving:
-            return bool(self._running())
-        if supervisor := self._active_supervisor:
-            return supervisor.status is None
-        return self._restarts.next_due is not None
-
-    def _next_due(self) -> float:
-        times = [self._supervisor.next_look if self._supervisor and not self._has_left else None]
-        if not (self._is_leaving or self._active_supervisor):
-            times.append(self._restarts.next_due)
-        return min(due for due in [self._next_check, *times] if due is not None)
-
     def _watch(self) -> None:
         """Until all ranks have ended."""
-        while self._has_work():
-            self._processes.await_event(self._next_due() - time.monotonic())
+        self._supervise()
+        while self._policy.has_work:
+            now = clock.now()
+            self._processes.await_event(self._supervisor.next_look(now) - now)
             if self._cluster:
                 self._cluster.require_place()
             self._read_notes()
+            if Note.RECOVERS in self._notes or self._policy.report.step:
+                self._processes.on_training()
             for child in self._running():
                 self._reap(child)
             self._stopping.forward_notices()
@@ -299,34 +316,28 @@ class Launcher:
                     self._follow_nodes(self._cluster)
             if self._is_leaving:
                 self._leave()
-            elif self._supervisor:
-                self._supervise(self._supervisor)
-            if not (self._is_leaving or self._active_supervisor):
-                self._restart()
+            self._supervise()
             saves_elsewhere = any(Condition.SAVING in node for node in self._other_nodes)
             self._stopping.kill_stragglers(self._is_saving or saves_elsewhere)
 
     def run(self) -> int:
-        supervisor = self._supervisor
         stops = self._signals.stops
         with contextlib.ExitStack() as stack:
-            if supervisor:
-                stack.callback(supervisor.close)
+            stack.callback(self._table.close)
+            stack.callback(self._supervisor.close)
             stack.callback(self._processes.kill_all)
-            if not supervisor or supervisor.begin(lambda: stops):
-                self._start_all()
             self._watch()
             if self._came_too_late:  # what rank 0 does after the training has then not been done
                 return EXIT_SOME_FAILED if 0 in self._rendezvous.ranks else 0
             self._processes.spares.close()
             status = self._summary()
-            if supervisor:
-                supervisor.finish(status, was_stopped=bool(stops))
-            # A node that fails by itself exits at once, so that its scheduler can restart it.
-            if status == 0 or (supervisor and supervisor.status is not None):
-                self._rendezvous.finish(self._stopping.grace, lambda: stops)
-            elif stops and self._cluster:
+            if stops and self._cluster:
                 self._cluster.outstay_leaving_nodes(lambda: stops[1:])
+            is_quiet = self._cluster is None or self._cluster.have_others_stopped
+            self._supervisor.finish(clock.now(), status, is_quiet)
+            # A node that fails by itself exits at once, so that its scheduler can restart it.
+            if status == 0 or self._policy.status is not None:
+                self._rendezvous.finish(self._stopping.grace, lambda: stops)
         return status
 
     def _summary(self) -> int:
@@ -343,9 +354,12 @@ class Launcher:
             if isinstance(self._rendezvous, InvitedJob):
                 say("this host has left the job; run the same command to return")
             return 128 + self._signals.stops[0]
-        if self._supervisor and self._supervisor.status is not None:
-            return self._supervisor.status
+        if self._policy.status is not None:
+            return self._policy.status
         keeps_going = self.options.keep_going and not self._makes_way
+        if not (failed or keeps_going) and self._policy.has_lacked_ranks:
+            say("the training has ended without a rank that has exited early; see --keep-going")
+            return EXIT_SOME_FAILED
         if failed == 0 or (keeps_going and failed < len(self.children)):
             if isinstance(self._rendezvous, InvitedJob) and Note.FINISHED in self._notes:
                 self._rendezvous.announce_end(has_checkpoints=Note.CHECKPOINTS in self._notes)

@@ -10,7 +10,7 @@ import secrets
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 
 import torch.distributed as dist
 
@@ -20,6 +20,7 @@ from papilio._backend.runtime._status import CannotStart
 from papilio._launch import clock
 from papilio._launch.nodes import network
 from papilio._launch.nodes.messages import Address, Condition
+from papilio._launch.nodes.orders import Order, Report
 from papilio._launch.nodes.rules import Places
 from papilio._launch.output import say
 from papilio._launch.placement import Placement
@@ -84,10 +85,12 @@ class Rendezvous(contextlib.ExitStack):
         return range(self._node_rank * nproc, (self._node_rank + 1) * nproc)
 
     @property
-    def nodes(self) -> list[range]:
-        """The ranks of each node."""
-        nproc = self._placement.nproc
-        return [range(node * nproc, (node + 1) * nproc) for node in range(self._placement.nodes)]
+    def placement(self) -> Placement:
+        return self._placement
+
+    @property
+    def place(self) -> int:
+        return self._node_rank
 
     @property
     def summary(self) -> str:
@@ -183,9 +186,25 @@ class Rendezvous(contextlib.ExitStack):
             places.condition = own
         return list(self._other_nodes().values())
 
-    def generation_of(self, node: int) -> int:
+    def news(self) -> tuple[Mapping[int, Report | None], Order | None]:
+        """The other nodes' reports, and the first node's order."""
+        if self._network is None:
+            return {}, None
         with self._places() as places:
-            return self.generation if node == self._node_rank else places.holder(node).generation
+            return (places.reports(), None) if places.place == 0 else ({}, places.first_order())
+
+    def publish(self, report: Report, order: Order | None) -> None:
+        if self._network is not None:
+            with self._places() as places:
+                if not self.is_spare:
+                    places.report, places.order = report, order
+
+    @property
+    def have_others_stopped(self) -> bool:
+        if self._network is None:
+            return True
+        with self._places() as places:
+            return places.have_others_stopped
 
     @property
     def is_spare(self) -> bool:
@@ -198,14 +217,6 @@ class Rendezvous(contextlib.ExitStack):
     def require_place(self) -> None:
         if self.is_spare:
             raise Replaced
-
-    def confirm_first_place(self) -> None:
-        """Gives a spare that has replaced this first node the time to say so. Raises Replaced."""
-        deadline = clock.now() + _SILENCE
-        while self._network and not self._other_nodes() and clock.now() < deadline:
-            time.sleep(_POLL / 4)
-            self.require_place()
-        self.require_place()
 
     def _other_nodes(self) -> dict[int, Condition]:
         with self._places() as places:
@@ -331,6 +342,9 @@ class Rendezvous(contextlib.ExitStack):
         raise CannotStart("this launcher cannot choose a node rank; pass --node-rank")
 
     def _take_rank(self, client: Client, name: str) -> bool:
+        if self._placement.fewest_nodes:
+            self._take_free_rank(client, name)
+            return True
         if not (order := client.text(_ORDER)):
             if name not in client.text(_ARRIVED).split():
                 client.call("append", _ARRIVED, name + "\n")
@@ -348,37 +362,55 @@ class Rendezvous(contextlib.ExitStack):
                 "of them; to replace a node, pass its --node-rank, or --spare-node"
             )
         self._node_rank = 1 + order.split().index(name)
+        self._republish(_ORDER, order)
+        return True
+
+    def _take_free_rank(self, client: Client, name: str) -> None:
+        """A launcher that finds none becomes a spare."""
+        for rank in range(1, self._placement.nodes):
+            if client.claim(key := f"{_ORDER}/{rank}", name) == name:
+                self._node_rank = rank
+                return self._republish(key, name)
+        self._node_rank = self._placement.nodes
+
+    def _republish(self, key: str, value: str) -> None:
+        """Keeps the node ranks when the first node returns with an empty store."""
         ended = threading.Event()
-        thread = threading.Thread(target=self._republish, args=(order, ended), daemon=True)
+
+        def repeat() -> None:
+            while not ended.wait(_REPUBLISH):
+                self._publish(key, value)
+
+        thread = threading.Thread(target=repeat, daemon=True)
         thread.start()
         self.callback(thread.join, _REPUBLISH)
         self.callback(ended.set)
-        return True
-
-    def _republish(self, order: str, ended: threading.Event) -> None:
-        """Keeps the node ranks when the first node returns with an empty store."""
-        while not ended.wait(_REPUBLISH):
-            self._publish(_ORDER, order)
 
     def _publish(self, key: str, value: str) -> None:
         with contextlib.suppress(Unreachable), self.connect() as client:
             if client.text(keys.LAUNCH) == self._placement.description:
                 client.claim(key, value)
 
-    def place_variables(self) -> dict[str, str]:
-        """Those that change when a spare takes a place."""
+    def place_variables(self, places: Sequence[int]) -> dict[str, str]:
+        """Those that change when a spare takes a place, or the job's nodes change."""
         host, port = self.store
-        return {"MASTER_ADDR": host, "MASTER_PORT": str(port), "GROUP_RANK": str(self._node_rank)}
+        size = str(len(places) * self._placement.nproc)
+        return {
+            "MASTER_ADDR": host,
+            "MASTER_PORT": str(port),
+            "GROUP_RANK": str(places.index(self._node_rank)),
+            "GROUP_WORLD_SIZE": str(len(places)),
+            "WORLD_SIZE": size,
+            "ROLE_WORLD_SIZE": size,
+        }
 
     def environment(self) -> dict[str, str]:
         """Returns the variables that all ranks of this node share. Call it once."""
         placement = self._placement
-        variables = os.environ | self.place_variables()
+        variables = os.environ | self.place_variables(range(max(placement.nodes, self.place + 1)))
         variables |= {
             # Makes env:// rendezvous a client of our store even on rank 0.
             "TORCHELASTIC_USE_AGENT_STORE": "True",
-            "GROUP_WORLD_SIZE": str(placement.nodes),
-            "WORLD_SIZE": str(placement.nodes * placement.nproc),
             "LOCAL_WORLD_SIZE": str(placement.nproc),
         }
         if _is_loopback(placement.address):
@@ -403,7 +435,8 @@ class Rendezvous(contextlib.ExitStack):
             awaited = set(self._other_nodes())
             if clock.now() < began + limit:
                 with self._places() as places:
-                    awaited |= {n for n in range(1, places.count) if not places.has_heard(n)}
+                    others = places.order.places[1:] if places.order else ()
+                    awaited |= {node for node in others if not places.has_heard(node)}
             if self._store.check([keys.done(node) for node in {0} | awaited]) or not awaited:
                 return
             if clock.now() > began + _SILENCE and not reported:

@@ -25,6 +25,7 @@ from papilio._options import Options, log
 
 BACKEND = "PAPILIO_BACKEND"
 _POLL = 0.001  # seconds
+_GONE = {"dead", "left", "unreachable"}
 
 
 class _StepCounter:
@@ -34,6 +35,7 @@ class _StepCounter:
         self._table = table
         self._rank = rank
         self._steps = 0
+        self._calls = 0  # of the default group
         self._pid = os.getpid()
         self._optimizer: Any = lambda: None  # a weak reference
         self._gradient_node: Any = None  # its hook lives only as long as it does
@@ -68,8 +70,18 @@ class _StepCounter:
         """The gradients of that step have been averaged."""
         if step > self._steps:
             self._steps = step
+            if self._has_lacked_rank():
+                self._table.set_lacking_step(self._rank, step)
             self._table.set_tick(self._rank, 2 * step)
             self._pause()
+
+    def _has_lacked_rank(self) -> bool:
+        """A script may also step an optimizer without a collective, after the others have ended."""
+        group = Group.if_papilio() if _native.load.cache_info().currsize else None
+        if group is None or group.is_shut_down or group.calls == self._calls:
+            return False
+        self._calls = group.calls
+        return any(one.late or _GONE & set(one.blamed.values()) for one in group.reports(1))
 
     @torch._disable_dynamo
     def after_step(self, *_: Any) -> None:
@@ -130,15 +142,18 @@ def _start_heartbeat() -> _heartbeat.Record | None:
 
 
 @functools.cache
-def _count_steps(path: str) -> None:
+def _count_steps(path: str, size: int) -> None:
     rank = int(os.environ["RANK"])
     try:
-        counter = _StepCounter(StepTable.open(path), rank)
+        table = StepTable.open(path)
     except OSError as error:
         return log(
             f"papilio: rank {rank} cannot show its steps to the launcher ({error}), which will "
             "therefore not wait for a checkpoint; run the script as the launcher's user"
         )
+    if size > table.size:
+        return _notes.tell(Note.OWN_RANKS)
+    counter = _StepCounter(table, rank)
     register_optimizer_step_pre_hook(counter.before_step)
     register_optimizer_step_post_hook(counter.after_step)
 
@@ -156,7 +171,7 @@ def _on_new_group(given: dict[str, Any]) -> None:
         timeout = given.get("timeout") or torch.distributed.default_pg_timeout
         record.timeout = max(record.timeout, timeout.total_seconds())
     if is_default and (path := _environment.text(_step_table.VARIABLE)):
-        _count_steps(path)
+        _count_steps(path, given["group_size"])
         if "papilio" not in str(given["backend"]):
             _notes.tell(Note.OTHER_BACKEND)
 

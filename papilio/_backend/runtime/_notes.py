@@ -25,6 +25,7 @@ class Note(enum.Enum):
     FINISHED = "finished"  # it has the state with which the job has ended a loop
     RECOVERS = "recovers"  # the script handles lost ranks itself, for example with attach()
     OTHER_BACKEND = "other backend"  # its default group does not survive the loss of a rank
+    OWN_RANKS = "own ranks"  # its default group has other ranks than those of the launcher
     PAUSED = "paused"  # it waits for the launcher; see _step_table.py
 
 

@@ -2,7 +2,8 @@
 
 Each rank has a *tick*, which is twice the number of optimizer steps that it has begun, plus one
 during the next backward pass. It stays readable after the rank's death. The launcher can also make
-rank 0 pause at each tick, until it has looked at the script's checkpoints.
+rank 0 pause at each tick, until it has looked at the script's checkpoints. Each rank also shows its
+last step whose collectives have lacked a rank.
 """
 
 import mmap
@@ -12,8 +13,9 @@ from papilio import _native
 from papilio._backend.runtime._job_size import MAX_RANKS
 
 VARIABLE = "PAPILIO_STEPS"
-_WATCHES, _PAUSES, _REQUESTS, _ANSWERS, _TICKS = range(5)
-_BYTES = 8 * (_TICKS + MAX_RANKS)
+_WATCHES, _SIZE, _PAUSES, _REQUESTS, _ANSWERS, _TICKS = range(6)
+_LACKING = _TICKS + MAX_RANKS
+_BYTES = 8 * (_LACKING + MAX_RANKS)
 
 
 class StepTable:
@@ -40,10 +42,21 @@ class StepTable:
     def close(self) -> None:
         os.close(self._descriptor)
 
-    def clear(self) -> None:
-        """Call it while no rank runs."""
+    def clear(self, size: int) -> None:
+        """Call it while no rank runs, with the number of ranks that will."""
+        self._cells[_SIZE] = size
         for index in range(_PAUSES, len(self._cells)):
             self._cells[index] = 0
+
+    @property
+    def size(self) -> int:
+        return self._cells[_SIZE]
+
+    def lacking_step(self, rank: int) -> int:
+        return self._cells[_LACKING + rank]
+
+    def set_lacking_step(self, rank: int, step: int) -> None:
+        self._cells[_LACKING + rank] = step
 
     def tick(self, rank: int) -> int:
         return self._cells[_TICKS + rank]

@@ -4,6 +4,7 @@ Each start of a job begins a *run*. A checkpoint's lineage has the number of its
 within each run, and its own number for its own run. Checkpoints of format 1 belong to the run "".
 """
 
+import itertools
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -28,10 +29,17 @@ def heads(found: Iterable[Saved]) -> list[Saved]:
     """Those that no other one continues, with the most steps first."""
     found = list(found)
 
+    reach: dict[str, list[Saved]] = {}  # by run; those that reach furthest into it come first
+    for one in found:
+        for run in one.lineage:
+            reach.setdefault(run, []).append(one)
+    for run, others in reach.items():
+        others.sort(key=lambda other: -other.lineage[run])
+
     def is_continued(one: Saved) -> bool:
-        return any(
-            one.precedes(other.lineage) and not other.precedes(one.lineage) for other in found
-        )
+        others = reach.get(one.run, [])
+        later = itertools.takewhile(lambda other: one.precedes(other.lineage), others)
+        return any(not other.precedes(one.lineage) for other in later)
 
     return sorted((one for one in found if not is_continued(one)), key=lambda one: one[1::-1])[::-1]
 

@@ -6,9 +6,11 @@ import re
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from papilio._launch.nodes.orders import Order, Report, parse_order, parse_report
+
 Address = tuple[str, int]  # of a store
 MOST_SPARES = 16  # that a message lists
-_VERSION = 1
+_VERSION = 2
 
 
 class Condition(enum.IntFlag):
@@ -48,9 +50,11 @@ class Message(NamedTuple):
     store: Address | None  # that the sender hosts
     vote: Vote  # a spare gives the highest generation in which it has a vote
     misses_first: bool
+    report: Report | None
     # Only the first node fills these.
     spares: tuple[Address, ...]
     conditions: Mapping[int, Condition]  # of the places whose launchers run
+    order: Order | None
 
     @property
     def has_left(self) -> bool:
@@ -83,7 +87,7 @@ def decode(text: str | bytes, places: int) -> Message | None:
     """Returns None for anything but a valid message."""
     try:
         version, name, sent, place, condition, holders, store, vote, *rest = json.loads(text)
-        misses_first, spares, conditions = rest
+        misses_first, report, spares, conditions, order = rest
         message = Message(
             str(name),
             _time(sent),
@@ -96,8 +100,10 @@ def decode(text: str | bytes, places: int) -> Message | None:
             None if store is None else _address(store),
             Vote(_below(1 << 62, vote[0]), str(vote[1]), _time(vote[2])),
             bool(misses_first),
+            None if report is None else parse_report(report, places),
             tuple(map(_address, spares[:MOST_SPARES])),
             {_below(places, key): Condition(_below(256, bits)) for key, bits in conditions.items()},
+            None if order is None else parse_order(order, places),
         )
     except (ValueError, TypeError, AttributeError, LookupError, OverflowError, RecursionError):
         return None

@@ -75,8 +75,8 @@ class Network:
     def _write_own(self, store: dist.Store) -> None:
         """The generations come first, so that they stop a former holder's ranks in time."""
         with self.places() as places:
-            nodes = range(places.count)
-            entries = {keys.generation(node): str(places.holder(node).generation) for node in nodes}
+            nodes = enumerate(places.order.places if places.order else range(places.count))
+            entries = {keys.generation(i): str(places.holder(p).generation) for i, p in nodes}
             entries[_HOST] = self._outgoing()
         store.multi_set(list(entries), list(entries.values()))
 
@@ -109,7 +109,7 @@ class Network:
         is_last = False
         while not is_last:
             self._receive(client.text(_HOST))
-            is_last = self._ending.wait(2 * _PERIOD)
+            is_last = self._ending.wait(_PERIOD)
             with self.places() as places:
                 is_last |= address not in places.addresses()
             client.post("set", _key_of(name), self._outgoing())

@@ -10,6 +10,7 @@ import math
 from typing import NamedTuple
 
 from papilio._launch.nodes.messages import MOST_SPARES, Address, Condition, Holder, Message, Vote
+from papilio._launch.nodes.orders import Order, Report
 
 NODE_TIMEOUT = 30.0  # seconds
 _LONGEST_GAP = 1.0  # seconds between two events; a longer one shows that this process was suspended
@@ -30,12 +31,15 @@ class Places:
         self.place = place
         self.count = count
         self.condition = Condition.NONE
+        self.report: Report | None = None  # on its own ranks
+        self.order: Order | None = None  # that it gives as the first node
         self.own_store: Address | None = None  # a spare needs one before it can take a place
         self._home = home
         self._timeout = timeout
         self._holders: dict[int, Holder] = {}
         self._heard: dict[str, _Heard] = {}
         self._alive_at: dict[int, float] = {}  # by place
+        self._reporters: set[int] = set()  # the places that have ever reported
         self._spares: tuple[Address, ...] = ()
         self._former_store = home
         self._is_refused = False  # the first node's host answers, but has no store
@@ -112,6 +116,28 @@ class Places:
                 found[message.place] = found.get(message.place, Condition.NONE) | message.condition
         return found
 
+    def reports(self) -> dict[int, Report | None]:
+        """By place. It is None once that launcher has left, fallen silent or been replaced."""
+        found: dict[int, Report | None] = dict.fromkeys(self._reporters)
+        running = {message.name for message in self._running()}
+        for message in self._latest().values():
+            if message.place is not None and message.report and message.name in running:
+                found[message.place] = message.report
+        return found
+
+    def first_order(self) -> Order | None:
+        """The latest one. It outlasts the first node only if that has finished its part."""
+        first = self._latest().get(0)
+        if first is None or (self.misses_first and Condition.FINISHED not in first.condition):
+            return None
+        return first.order
+
+    @property
+    def have_others_stopped(self) -> bool:
+        """Whether no other node is known or suspected to have a running rank."""
+        latest = self._latest().values()
+        return all(one.has_left or not (one.report and one.report.running) for one in latest)
+
     @property
     def should_make_way(self) -> bool:
         """Whether this node ends its remaining ranks, so that a spare can run all of them. Nodes
@@ -143,8 +169,10 @@ class Places:
             self.own_store,
             self._vote,
             self.misses_first,
+            None if self.place is None else self.report,
             self._spares if is_first else (),
             self.conditions() if is_first else {},
+            self.order if is_first else None,
         )
 
     def on_failed_call(self, address: Address, is_refused: bool) -> None:
@@ -168,6 +196,8 @@ class Places:
         if message.place is not None and self._holds_place(message):
             if not (known and known.message.has_left):
                 self._alive_at[message.place] = self._awake
+            if message.report:
+                self._reporters.add(message.place)
             if message.place == 0:
                 self._spares = message.spares
                 self._is_refused = False
@@ -180,7 +210,7 @@ class Places:
         self._holders[place] = holder
         self._alive_at[place] = self._awake
         if place == self.place:
-            self.place = None
+            self.place = self.report = self.order = None
         if holder.name == self.name and self.place is None:
             self.place = place
 

@@ -1,57 +1,26 @@
-"""Decides which of a script's checkpoints are complete. The rules are pure.
+"""Decides which of a script's saves are complete, and which one to keep. The rules are pure.
 
-A save holds up the rank that makes it, and a step needs every live rank. A checkpoint is therefore
-complete once the job has gone on to average the gradients of a later step, and the files have not
-changed since. Without that evidence, the files' own formats must show that they are whole.
+A save holds up the rank that makes it, and a step needs every live rank. A save has therefore ended
+once the job has gone on to average the gradients of a later step, unless a thread writes in the
+background. So it must also have written as many files of each kind as the saves before it.
 _step_table.py defines the ticks by which rank 0 reports its steps.
 """
 
-import dataclasses
+import collections
 import enum
+import functools
 import math
-import re
-from collections.abc import Mapping
+import operator
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-# A background thread may still be adding files, so some folders must also stay unchanged.
-_QUIET = 2.0  # seconds, if no earlier checkpoint shows which files belong to the folder
-_QUIET_IF_SMALLER = 30.0  # if it lacks files of the previous checkpoint
+from papilio._launch.recovery import listing
+from papilio._launch.recovery.journal import Entry, Journal, State
+from papilio._launch.recovery.listing import Content, Files
+
+DEPTH = 16  # the saves that have an entry
 _STALLED = 30.0  # seconds without a change after which a save no longer advances
-
-
-class Content(enum.Enum):
-    WHOLE = enum.auto()
-    UNKNOWN = enum.auto()  # its format does not tell
-    TRUNCATED = enum.auto()
-
-
-class File(NamedTuple):
-    size: int
-    modified: int
-    content: Content
-
-
-# The files of a checkpoint by their relative names. A single file has the name "".
-Files = Mapping[str, File]
-
-
-def modified(files: Files) -> int:
-    return max((file.modified for file in files.values()), default=0)
-
-
-def _is_damaged(files: Files) -> bool:
-    return not files or any(file.content is Content.TRUNCATED for file in files.values())
-
-
-def _kinds(files: Files) -> set[str]:
-    """Without their numbers, so that the files of an absent rank are not missed."""
-    return {re.sub(r"\d+", "0", name) for name in files}
-
-
-class Choice(NamedTuple):
-    path: str | None  # the newest complete checkpoint
-    step: int  # that this start of the ranks had made when it appeared
-    incomplete: list[str]  # the newer ones
+_QUIET = 2.0  # seconds, plus four times the previous save's, if it has only left old files in place
 
 
 class Answer(enum.Enum):
@@ -62,162 +31,259 @@ class Answer(enum.Enum):
     RESTART = enum.auto()
 
 
-@dataclasses.dataclass
-class _Record:
-    files: Files
-    earliest_step: int  # after which it can have been saved
-    step: int  # at which it was first seen
-    due: float  # the step whose beginning shows that the save has ended
-    changed: float  # the time at which it was last seen to change
-    is_awaited: bool = False  # it has appeared after rank 0's first pause
-    has_ended: bool = False  # a further change probably belongs to the next save
-    is_confirmed: bool = False
+class Ranks(NamedTuple):
+    """What the ranks were doing after the files had been listed."""
+
+    tick: int = 0  # of rank 0
+    is_paused: bool = False
+    size: int = 1
+    lost: Collection[int] = ()
+    are_present: bool = True  # it may be False before ``lost`` names a rank
 
 
 class Catalog:
-    def __init__(
-        self, found: Mapping[str, Files], copies: Mapping[str, Files], trusted: str | None = None
-    ) -> None:
-        """``found`` exists before the ranks start. ``copies`` holds versions that were complete,
-        and the checkpoint ``trusted`` is known to be."""
-        self.newest: str | None = None  # of the confirmed checkpoints
-        self.previous: str | None = None  # the one that was confirmed before it
-        self.interval = 0.0  # seconds between these two
-        self._records: dict[str, _Record] = {}
-        self._reference: Files = {}  # the files of the newest one
-        self._confirmed_at = math.inf
+    def __init__(self, journal: Journal) -> None:
+        self.journal = journal
+        self.seen: dict[str, Files] = {}  # the latest listing of each path that has an entry
+        self.has_news = False  # for the journal; the caller resets it
+        self.interval = 0.0  # seconds between the last two complete saves
+        self.attempt = 0
+        self._completed: Entry | None = None  # the latest one of this attempt
+        self._completed_at = math.inf
         self._tick = 0
         self._has_paused = False
-        for path in sorted(found, key=lambda path: (modified(found[path]), path)):
-            record = self._records[path] = _Record(found[path], 0, 0, 0, -math.inf)
-            if path in copies and copies[path] != found[path]:
-                self.newest = path
-                self._reference = copies[path]
-                record.due = math.inf
-            if path == trusted or self._is_complete(path):
-                self._confirm(path, math.inf)
 
     @property
-    def newest_files(self) -> Files:
-        return self._reference
+    def entries(self) -> list[Entry]:
+        return self.journal.entries
+
+    def begin(self, attempt: int) -> None:
+        self.attempt = attempt
+        self._completed_at = math.inf
+        self._tick = 0
+        self._has_paused = False
+        for entry in self.entries:
+            entry.due, entry.changed, entry.has_ended = math.inf, -math.inf, True
+        self.has_news = True
+
+    def latest(self, path: str) -> Entry | None:
+        return next((entry for entry in reversed(self.entries) if entry.path == path), None)
+
+    def is_in_place(self, entry: Entry) -> bool:
+        """Whether its path still has the files of that save."""
+        files = self.seen.get(entry.path, {})
+        return self.latest(entry.path) is entry and entry.files.items() <= files.items()
 
     @property
-    def has_unconfirmed(self) -> bool:
-        return not all(record.is_confirmed for record in self._records.values())
+    def overwrites(self) -> bool:
+        """Whether the next save may go to an existing path."""
+        paths = [entry.path for entry in self.entries if entry.state is not State.UNUSABLE]
+        numbers = {tuple(listing.numbers_of(path)) for path in paths}
+        return len(numbers) < max(len(paths), 2)
+
+    def _open(self) -> list[Entry]:
+        own = (entry for entry in self.entries if entry.attempt == self.attempt)
+        return [one for one in own if one.state is State.OPEN and self.latest(one.path) is one]
+
+    @property
+    def has_open(self) -> bool:
+        return bool(self._open())
 
     @property
     def next_expected(self) -> float:
         """When the next checkpoint will probably be complete, or -inf if that is unknown."""
-        return self._confirmed_at + self.interval if self.interval else -math.inf
+        is_known = self.interval and self._completed_at < math.inf
+        return self._completed_at + self.interval if is_known else -math.inf
 
     def is_saving(self, now: float) -> bool:
-        unconfirmed = (record for record in self._records.values() if not record.is_confirmed)
-        return any(now - record.changed < _STALLED for record in unconfirmed)
+        return any(now - entry.changed < _STALLED for entry in self._open())
+
+    def needs_all_ranks(self, size: int) -> bool:
+        """Whether the survivors of a loss cannot write a complete checkpoint."""
+        if any(e.state is State.UNUSABLE and e.attempt == self.attempt for e in self.entries):
+            return True
+        last = self._models(None)[-1:]
+        return any(listing.has_file_of_each_rank(one.path, one.files, size) for one in last)
+
+    def _models(self, entry: Entry | None) -> list[Entry]:
+        """The two saves before it that show which files it needs."""
+        earlier = self.entries[: self.entries.index(entry)] if entry else self.entries
+        complete = [one for one in earlier if one.state is State.COMPLETE]
+        return ([one for one in complete if one.has_all_ranks] or complete)[-2:]
+
+    def _needed(self, entry: Entry) -> collections.Counter[str]:
+        shapes = [listing.shape_of(one.written) for one in self._models(entry)]
+        return functools.reduce(operator.and_, shapes) if shapes else collections.Counter()
+
+    def lacks_files(self, entry: Entry) -> bool:
+        return bool(self._needed(entry) - listing.shape_of(entry.written))
+
+    def proves_itself(self, entry: Entry) -> bool:
+        """Whether a save is complete although the ranks have not shown that. A file of an unknown
+        format must have the size that such a file had before."""
+        if listing.is_damaged(entry.files) or self.lacks_files(entry):
+            return False
+        models = self._models(entry)
+        if entry.is_foreign or not models or self._tick // 2 >= entry.due:
+            return True
+        needed = self._needed(entry)
+        sizes = {(listing.kind_of(n), f.size) for one in models for n, f in one.files.items()}
+        for name in entry.written:
+            kind, file = listing.kind_of(name), entry.files[name]
+            is_doubtful = file.content is Content.UNKNOWN and (kind, file.size) not in sizes
+            if is_doubtful and kind in needed:
+                return False
+        # Of two saves that no listing has told apart, the second may have been cut off.
+        may_be_two = models[-1].path == entry.path and self._tick // 2 > entry.earliest_step + 1
+        return not may_be_two or _last_kind(entry) == _last_kind(models[-1])
 
     def observe(
-        self, now: float, found: Mapping[str, Files], writing: set[str], tick: int, is_paused: bool
+        self,
+        now: float,
+        paths: Collection[str],
+        found: Mapping[str, Files],
+        writing: Collection[str],
+        ranks: Ranks,
     ) -> None:
-        """``tick`` was read after the files. A rank has the checkpoints in ``writing`` open."""
-        step = tick // 2
+        """``found`` has those of the existing ``paths`` that are not among the journal's older
+        ones. A rank has a file of those in ``writing`` open."""
+        self.journal.older.intersection_update(paths)
+        changed = {path: files for path, files in found.items() if files != self.seen.get(path)}
+        before, self.seen = self.seen, dict(found)
+        step = ranks.tick // 2
         # During rank 0's backward pass, another rank may finish that step and begin its next save.
-        due = (tick + 1) // 2 + 1
-        self._records = {path: self._records[path] for path in self._records.keys() & found.keys()}
-        for path in sorted(found, key=lambda path: (modified(found[path]), path)):
-            record = self._records.get(path)
-            has_changed = record is None or record.files != found[path]
-            if record is None or (has_changed and record.has_ended):
-                record = _Record(found[path], self._tick // 2, step, due, now, self._has_paused)
-                self._records[path] = record
-            elif has_changed or (path in writing and not record.has_ended):
-                # A pause waits for the slower writers of the save that has just been seen.
-                if not (is_paused and record.due == step):
-                    record.due = due
-                record.files = found[path]
-                record.changed = now
-            is_at_rest = path not in writing and not _is_damaged(record.files)
-            record.has_ended |= is_at_rest and step >= record.due and not has_changed
-            is_quiet = now - record.changed >= self._quiet_time(path)
-            if is_at_rest and is_quiet and step >= record.due and not record.is_confirmed:
-                self._confirm(path, now)
-        self._tick = tick
-        self._has_paused |= is_paused
+        due = (ranks.tick + 1) // 2 + 1
+        for path in listing.by_age(changed):
+            self._on_change(now, path, before.get(path, {}), ranks)
+        for entry in self._open():
+            is_busy = entry.changed == now or (entry.path in writing and not entry.has_ended)
+            # A pause waits for the slower writers of the save that has just been seen.
+            if is_busy and not (ranks.is_paused and entry.due == step):
+                entry.due = due
+            if is_busy:
+                entry.changed = now
+            has_no_steps = not ranks.tick and now - entry.changed >= _STALLED
+            is_whole = self.is_in_place(entry) and not listing.is_damaged(entry.files)
+            if is_whole and entry.path not in writing and (step >= entry.due or has_no_steps):
+                self._judge(now, entry, ranks)
+        self._tick = ranks.tick
+        self._has_paused |= ranks.is_paused
 
-    def _confirm(self, path: str, now: float) -> None:
-        record = self._records[path]
-        record.has_ended = record.is_confirmed = True
-        if modified(record.files) >= modified(self._reference):
-            self.previous = self.newest
-            self.newest = path
-            self._reference = record.files
-            self.interval = now - self._confirmed_at if now > self._confirmed_at else 0.0
-            self._confirmed_at = now
+    def _on_change(self, now: float, path: str, before: Files, ranks: Ranks) -> None:
+        files = self.seen[path]
+        fresh = {name for name, file in files.items() if before.get(name) != file}
+        if not fresh:
+            return
+        self.has_news = True
+        entry = self.latest(path)
+        if entry is None or self._is_next_save(entry, fresh):
+            if entry is not None and entry.has_ended:
+                self._vouch_for(entry, ranks)
+            entry = Entry(path, files, fresh, attempt=self.attempt, is_awaited=self._has_paused)
+            entry.earliest_step, entry.step = self._tick // 2, ranks.tick // 2
+            self.entries.append(entry)
+        else:
+            entry.files = files
+            if entry is not self.entries[-1] and entry.state is not State.OPEN:
+                entry.written &= files.keys()
+                return
+            entry.written = (entry.written | fresh) & files.keys()
+            if entry.attempt != self.attempt:  # such as the result of an evaluation
+                return
+            entry.state = State.OPEN
+        entry.changed, entry.has_ended = now, False
 
-    def _quiet_time(self, path: str) -> float:
-        files = self._records[path].files
-        if _is_damaged(files):
-            return _QUIET
-        if "" in files:
-            return 0.0
-        if not _kinds(self._reference) <= _kinds(files):
-            return _QUIET_IF_SMALLER
-        return _QUIET if self.newest in (None, path) else 0.0
+    def _is_next_save(self, entry: Entry, fresh: set[str]) -> bool:
+        """Otherwise, the same save goes on, or somebody has added a note to its folder."""
+        if not entry.has_ended:
+            return False
+        if entry.state is State.UNUSABLE:
+            return True
+        own = entry.written if entry.state is State.OPEN else entry.files.keys()
+        has_lost_files = not entry.files.keys() <= self.seen[entry.path].keys()
+        is_overwritten = self.overwrites and entry is self.entries[-1]
+        return bool(fresh & own or has_lost_files) and (is_overwritten or listing.has_data(fresh))
 
-    def answer(self, now: float, writing: set[str]) -> Answer:
+    def _vouch_for(self, entry: Entry, ranks: Ranks) -> None:
+        """The script has gone on to its next save, so this one was meant to have fewer files."""
+        is_own = entry.attempt == self.attempt and entry.state is State.OPEN
+        if is_own and ranks.are_present and listing.has_data(entry.written):
+            entry.state, entry.has_all_ranks = State.COMPLETE, True
+
+    def _judge(self, now: float, entry: Entry, ranks: Ranks) -> None:
+        """Call it once the ranks have gone on, and no file of the save is open or cut short."""
+        if not entry.has_ended:
+            entry.has_ended = True
+            for earlier in self.entries[: self.entries.index(entry)]:
+                if earlier.has_ended:
+                    self._vouch_for(earlier, ranks)
+        lacks_files = self.lacks_files(entry)
+        if not ranks.are_present and not any(one.has_all_ranks for one in self._models(entry)):
+            if not ranks.lost:
+                return
+            lacks_files |= listing.has_files_of_survivors(entry.files, ranks.size, ranks.lost)
+        if lacks_files and now - entry.changed < self._quiet_time(entry):
+            return
+        if lacks_files and ranks.are_present and not listing.has_data(entry.written):
+            return
+        self.has_news = True
+        if lacks_files and not ranks.are_present:
+            entry.state = State.UNUSABLE
+            return
+        entry.state = State.COMPLETE
+        entry.has_all_ranks |= ranks.are_present
+        if entry is not self._completed and now > self._completed_at:
+            self.interval = now - self._completed_at
+        self._completed, self._completed_at = entry, now
+
+    def _quiet_time(self, entry: Entry) -> float:
+        """For which a save that lacks files must stay unchanged before it counts as ended."""
+        models = self._models(entry)
+        if self._needed(entry) - listing.shape_of(entry.files):
+            return _STALLED
+        times = [one.files[name].modified for one in models[-1:] for name in one.written]
+        return min(_QUIET + 4 * (max(times, default=0) - min(times, default=0)) / 1e9, _STALLED)
+
+    def answer(self, now: float, writing: Collection[str]) -> Answer:
         """Call it after ``observe()``. A restart is due if it would repeat no finished step, or
         one step if the checkpoint has appeared during that step. Only the pauses can tell such a
         checkpoint from one that was seen late."""
         step = self._tick // 2
         answer = Answer.RELEASE
-        for path, record in self._records.items():
-            oldest = step - 2 if record.is_awaited else step - 1
-            if record.due != step or record.earliest_step < oldest:
+        for entry in self.entries:
+            oldest = step - 2 if entry.is_awaited else step - 1
+            if entry.due != step or entry.earliest_step < oldest or not self.is_in_place(entry):
                 continue
-            if record.is_confirmed and path == self.newest:
-                return Answer.RESTART
-            if path in writing or now - record.changed < self._quiet_time(path):
-                answer = Answer.HOLD
+            # A thread may still add files to a folder, unless an earlier one shows what it needs.
+            if entry.state is State.COMPLETE and entry is self.entries[-1]:
+                if self._models(entry) or listing.is_sealed(entry.files):
+                    return Answer.RESTART
+            elif entry.state is State.OPEN:
+                may_grow = entry.path in writing or now - entry.changed < self._quiet_time(entry)
+                answer = Answer.HOLD if may_grow else answer
         return answer
 
-    def choose(self) -> Choice:
-        """Call it after the ranks have ended and the files have been observed."""
-        incomplete: list[str] = []
-        paths = sorted(self._records, key=lambda path: (modified(self._records[path].files), path))
-        for path in reversed(paths):
-            if self._is_complete(path):
-                empty = [other for other in paths if not self._records[other].files]
-                return Choice(path, self._records[path].step, incomplete + empty)
-            incomplete.append(path)
-        return Choice(None, 0, incomplete)
+    def to_keep(self, are_present: bool, kept: str) -> Entry | None:
+        """The save that the launcher must protect from the script, which may overwrite it, or
+        delete it after a save without some ranks. ``kept`` names the copy that exists."""
+        complete = [one for one in self.entries if one.state is State.COMPLETE]
+        # A folder of the survivors may lack something that its listing does not show.
+        proven = [one for one in complete if one.has_all_ranks or "" in one.files]
+        held = [one for one in complete if self.is_in_place(one) or (kept and one.copy == kept)]
+        entry = next((one for one in reversed(held) if one in proven), held[-1] if held else None)
+        keeps_previous = sum(map(self.is_in_place, proven[-2:])) == 2
+        is_safe = are_present and keeps_previous and not self.overwrites and entry is complete[-1]
+        return None if is_safe else entry
 
-    def saved_after(self, step: float) -> set[str]:
-        return {path for path, record in self._records.items() if record.step > step}
+    def forget(self, kept: str) -> None:
+        """Drops the oldest entries, except the one of the copy."""
+        for entry in self.entries[:-DEPTH]:
+            if not (kept and entry.copy == kept):
+                self.entries.remove(entry)
+                if self.latest(entry.path) is None and self.seen.pop(entry.path, None) is not None:
+                    self.journal.older.add(entry.path)
 
-    def _is_complete(self, path: str) -> bool:
-        record = self._records[path]
-        if record.is_confirmed:
-            return True
-        if _is_damaged(record.files):
-            return False
-        if self._tick // 2 >= record.due and _kinds(self._reference) <= _kinds(record.files):
-            return True
-        return self._proves_itself(path)
 
-    def _proves_itself(self, path: str) -> bool:
-        """A folder needs all files of the previous checkpoint, and none of them may be left over
-        from it. A file of an unknown format counts as whole if it has the same size as there."""
-        files = self._records[path].files
-        if "" in files:
-            return files[""].content is Content.WHOLE
-        if not self._reference or not self._reference.keys() <= files.keys():
-            return False
-        last = max(self._reference, key=lambda name: self._reference[name].modified)
-        if path == self.newest and files[last].modified < modified(files):
-            return False  # a later save has begun to overwrite it
-        for name, file in files.items():
-            earlier = self._reference.get(name)
-            has_same_size = earlier is not None and earlier.size == file.size
-            if (path == self.newest and file == earlier) or not (
-                file.content is Content.WHOLE or has_same_size
-            ):
-                return False
-        return True
+def _last_kind(entry: Entry) -> str:
+    times = {name: entry.files[name].modified for name in entry.written}
+    return listing.kind_of(max(sorted(times), key=times.__getitem__, default=""))

@@ -6,12 +6,17 @@ import glob
 import json
 import os
 import pathlib
+import pickle
+import re
 import stat
 import zipfile
 from collections.abc import Collection, Iterable
 
-from papilio._launch.recovery.catalog import Content, File, Files
+from papilio._launch.recovery.listing import Content, File, Files
 
+FOLDER = ".papilio-recovery"  # the launcher's own, beside the checkpoints
+# Logs and drafts change without a save.
+_IGNORED = re.compile(r"(^|[/_.-])logs?([/.]|$)|tfevents|\.(csv|jsonl|out|tmp)$")
 _LARGEST_JSON = 64 << 20  # bytes
 _TENSOR_SUFFIXES = (".pt", ".pth", ".tar", ".ckpt", ".bin", ".pkl", ".npz")
 
@@ -38,6 +43,9 @@ def _content(path: str, size: int, modified: int) -> Content:
         else:
             with open(path, "rb") as file:
                 start = file.read(4)
+                file.seek(max(size - 1, 0))
+                if start[:1] == pickle.PROTO and size >= 4 and file.read(1) == pickle.STOP:
+                    return Content.WHOLE
             if start != b"PK\x03\x04":  # torch.save() and numpy.savez() write zip files
                 is_cut = size < 4 and path.endswith(_TENSOR_SUFFIXES)
                 return Content.TRUNCATED if is_cut else Content.UNKNOWN
@@ -52,8 +60,9 @@ def _content(path: str, size: int, modified: int) -> Content:
 def _describe(path: str) -> File:
     status = os.stat(path)
     if path.endswith(".distcp"):  # torch.distributed.checkpoint writes its metadata last
-        metadata = pathlib.Path(path).with_name(".metadata")
-        is_whole = metadata.exists() and metadata.stat().st_mtime_ns >= status.st_mtime_ns
+        folder, name = os.path.split(path)
+        own = f"{name.rpartition('_')[0]}.metadata"  # with use_collectives=False
+        is_whole = any(os.path.exists(os.path.join(folder, one)) for one in (".metadata", own))
         content = Content.WHOLE if is_whole else Content.TRUNCATED
     elif stat.S_ISREG(status.st_mode):
         content = _content(path, status.st_size, status.st_mtime_ns)
@@ -65,18 +74,26 @@ def _describe(path: str) -> File:
 def files_of(path: str) -> Files:
     """It is empty if the checkpoint has vanished."""
     if os.path.isdir(path):
-        found = (os.path.join(folder, name) for folder, _, names in os.walk(path) for name in names)
+        found = [os.path.join(folder, name) for folder, _, names in os.walk(path) for name in names]
     else:
-        found = (name for name in [path])
+        found = [path]
     files = {}
-    for name in found:
-        with contextlib.suppress(OSError):
-            files[name[len(path) :].lstrip("/")] = _describe(name)
+    for file in found:
+        if not _IGNORED.search(name := file[len(path) :].lstrip("/")):
+            with contextlib.suppress(OSError):
+                files[name] = _describe(file)
     return files
 
 
-def find(pattern: str) -> dict[str, Files]:
-    return {path: files_of(path) for path in glob.glob(pattern)}
+def find(pattern: str) -> list[str]:
+    """Brackets may also be a part of a name. A link to another match does not count."""
+    literal = pattern.replace("[", "[[]")
+    paths = {path for one in {pattern, literal} for path in glob.glob(one)}
+    paths = {path for path in paths if FOLDER not in path.split("/")}
+    if links := set(filter(os.path.islink, paths)):
+        targets = set(map(os.path.realpath, paths - links))
+        paths -= {link for link in links if os.path.realpath(link) in targets}
+    return sorted(paths)
 
 
 def being_written(paths: Collection[str], pids: Iterable[int]) -> set[str]:

@@ -3,9 +3,11 @@
 import argparse
 import fnmatch
 import os
+import re
 import shlex
 
-from papilio._launch.recovery.rules import CHECKPOINT_WAIT
+from papilio._launch.recovery.coordinator import CHECKPOINT_WAIT
+from papilio._launch.recovery.files import FOLDER
 
 _PLACEHOLDER = "{checkpoint}"
 
@@ -71,6 +73,10 @@ def check(parser: argparse.ArgumentParser, options: argparse.Namespace, invited:
         parser.error("--checkpoints cannot go with --start or --join; use attach(checkpoint=...)")
     if not options.restarts:
         parser.error("--checkpoints needs --restarts, because all ranks restart from a checkpoint")
+    if "://" in options.checkpoints:
+        parser.error("--checkpoints must be a path on this host; mount the bucket, and name that")
+    if field := re.search(r"\{[^/]*\}|%0?\d*d\b", options.checkpoints):
+        parser.error(f"--checkpoints is a pattern as in a shell; write * in place of {field[0]}")
     options.checkpoints = os.path.normpath(os.path.expanduser(options.checkpoints))
     if os.path.basename(options.checkpoints) in ("", ".", "..") or "**" in options.checkpoints:
         parser.error(
@@ -85,16 +91,26 @@ def check(parser: argparse.ArgumentParser, options: argparse.Namespace, invited:
         parser.error(f"--resume {options.resume!r}: {error}")
 
 
+def names_checkpoint(options: argparse.Namespace) -> bool:
+    """Otherwise, the script searches for its checkpoint by itself."""
+    return _PLACEHOLDER in (options.resume or "")
+
+
 def resume_arguments(options: argparse.Namespace, checkpoint: str | None) -> list[str]:
     words = shlex.split(options.resume or "") if checkpoint else []
     return [word.replace(_PLACEHOLDER, checkpoint or "") for word in words]
 
 
 def matches(pattern: str | None, path: str) -> bool:
-    """Whether glob could find that path. Another node must not make this one load any file."""
+    """Whether that path is a match or its copy. Another node must not make this one load any
+    file."""
     parts = (pattern or "").split("/")
-    names = path.split("/")
+    names = re.sub(rf"(^|/){re.escape(FOLDER)}/copy-[\w-]+/", r"\1", path, count=1).split("/")
+
+    def fits(name: str, part: str) -> bool:
+        forms = (part, part.replace("[", "[[]"))
+        return name not in ("", ".", "..") and any(fnmatch.fnmatchcase(name, one) for one in forms)
+
     return len(parts) == len(names) and all(
-        name == part or (fnmatch.fnmatchcase(name, part) and name not in ("", ".", ".."))
-        for name, part in zip(names, parts, strict=True)
+        name == part or fits(name, part) for name, part in zip(names, parts, strict=True)
     )

@@ -1,257 +1,217 @@
-"""Applies the rules of recovery on one node. The launcher's thread calls it."""
+"""Gives the restart policy the ranks' steps, the checkpoints and the other nodes' messages."""
 
-import argparse
-import enum
 import time
 from collections.abc import Callable, Mapping
+from typing import Protocol
 
-from papilio._backend.runtime import _step_table
 from papilio._backend.runtime._notes import Note
-from papilio._backend.runtime._status import EXIT_ALL_FAILED, CannotStart
+from papilio._backend.runtime._status import EXIT_CANNOT_START
 from papilio._backend.runtime._step_table import StepTable
-from papilio._launch import clock
-from papilio._launch.output import say
-from papilio._launch.recovery import flags
-from papilio._launch.recovery.exchange import POLL, Exchange
-from papilio._launch.recovery.first_node import FirstNode
-from papilio._launch.recovery.rules import (
-    Attempt,
-    Loss,
-    Order,
-    Phase,
-    Report,
-    Script,
-)
-from papilio._launch.rendezvous import Rendezvous
+from papilio._launch.nodes.orders import Exit, Order, Phase, Report, Script
+from papilio._launch.recovery.budget import Restart
+from papilio._launch.recovery.catalog import Answer, Ranks
+from papilio._launch.recovery.coordinator import Saves
+from papilio._launch.recovery.policy import Action, Facts, Policy
+from papilio._launch.recovery.resume import Refusal
+from papilio._launch.recovery.watcher import Watcher
 
-_NEWS = 2.0  # seconds in which news from another node arrives
+POLL = 0.05  # seconds, like the two below
+_SHORTEST_POLL = 0.01
+_SCAN = 1.0  # between two listings while no step ends
+_SHARE_OF_TIME = 0.02  # that the listings may take, unless rank 0 has paused
 _SHOWN_BY = {Note.RECOVERS: Script.RECOVERS, Note.OTHER_BACKEND: Script.OTHER_BACKEND}
 
 
-class Action(enum.Enum):
-    """What the launcher does with all of its ranks."""
+class Nodes(Protocol):
+    """The job's other launchers, and its store."""
 
-    START = enum.auto()
-    TERMINATE = enum.auto()
-    KILL = enum.auto()
+    def news(self) -> tuple[Mapping[int, Report | None], Order | None]:
+        """Their reports, and the first node's order."""
+
+    def publish(self, report: Report, order: Order | None) -> None: ...
+
+    def renew(self) -> None:
+        """Empties the store for a new start of all ranks."""
 
 
 class Supervisor:
-    def __init__(self, options: argparse.Namespace, rendezvous: Rendezvous) -> None:
-        self.arguments: list[str] = []  # that the script gets in addition
-        self._options = options
-        self._ranks = rendezvous.ranks
-        self._table = StepTable.create(watches_checkpoints=bool(options.checkpoints))
-        self._script = Script.UNKNOWN
-        self._lost: dict[int, Loss] = {}
-        self._outside: set[int] = set()  # restarted ranks that the survivors would have to admit
-        self._phase = Phase.TRAIN  # that this node has carried out
-        self._attempt = Attempt("", 0)  # to which its ranks belong
-        self._order = Order(self._attempt, 0, None)
-        self._first = FirstNode(options, rendezvous, self._table) if 0 in self._ranks else None
-        self._exchange: Exchange | None = None
-        if len(rendezvous.nodes) > 1:
-            self._exchange = Exchange(rendezvous, options.node_timeout)
-        self._rendezvous = rendezvous
+    def __init__(
+        self,
+        policy: Policy,
+        table: StepTable,
+        watcher: Watcher | None,
+        nodes: Nodes | None,
+        say: Callable[[str], None],
+        stopwatch: Callable[[], float] = time.monotonic,
+    ) -> None:
+        """Only a first node with --checkpoints has a watcher."""
+        self.policy = policy
+        self.table = table
+        self.stepped_at = 0.0  # when a rank of this node last began an optimizer step
+        self._watcher = watcher
+        self._nodes = nodes
+        self._say = say
+        self._stopwatch = stopwatch
         self._step = 0
-        self._stepped_at = clock.now()
-        self._signalled_at: float | None = None
-
-    def begin(self, interrupted: Callable[[], object]) -> bool:
-        """Returns whether this node's ranks start now. Raises CannotStart."""
-        exchange = self._exchange
-        if self._first is not None:
-            self._first.begin()
-        if exchange is not None:
-            exchange.order = self._first.coordinator.order if self._first else None
-            exchange.start()
-        while (order := self._newest_order()) is None:
-            self._rendezvous.require_place()
-            if interrupted():
-                raise KeyboardInterrupt
-            if self._has_lost_first_node():
-                raise CannotStart("the first node does not answer; run the same Papilio on all")
-            time.sleep(POLL)
-        self._enter(order)
-        if self._first is not None and self._rendezvous.generation:
-            self._script = self._script_of_others()
-            return not self.is_active  # otherwise, the others must first stop their ranks
-        if self.is_active and (order.has_trained or order.phase is not Phase.TRAIN):
-            self._lost = dict.fromkeys(self._ranks, Loss(None, 0))
-            say("the job has trained on without this node, whose ranks wait for the next restart")
-        return not self._lost
-
-    def _script_of_others(self) -> Script:
-        assert self._exchange is not None
-        deadline = clock.now() + _NEWS
-        while not (reports := self._exchange.reports()) and clock.now() < deadline:
-            time.sleep(POLL / 4)
-        return max((report.script for report in reports.values() if report), default=Script.UNKNOWN)
-
-    def _newest_order(self) -> Order | None:
-        if self._first is not None:
-            return self._first.coordinator.order
-        return self._exchange.order if self._exchange else None
-
-    def _has_lost_first_node(self) -> bool:
-        if self._first is not None or self._exchange is None:
-            return False
-        return clock.now() - self._exchange.heard_at > self._options.join_timeout
-
-    def _enter(self, order: Order) -> None:
-        if order.checkpoint and not flags.matches(self._options.checkpoints, order.checkpoint):
-            raise CannotStart(
-                f"the first node resumes from {order.checkpoint!r}, which does not match this "
-                "node's --checkpoints; give all nodes the same flags"
-            )
-        self.arguments = flags.resume_arguments(self._options, order.checkpoint)
-        self._order = order
-        self._attempt = order.attempt
-        self._phase = Phase.TRAIN
-        self._lost = {}
-        self._outside = set()
-        self._stepped_at = clock.now()
-        self._table.clear()
-
-    @property
-    def variables(self) -> dict[str, str]:
-        """Valid after ``begin()``."""
-        return {_step_table.VARIABLE: self._table.path if self._order.restarts else ""}
-
-    @property
-    def restarts(self) -> int:
-        """How often all ranks have restarted."""
-        return self._attempt.number - 1
-
-    @property
-    def _known_script(self) -> Script:
-        has_trained = any(self._table.tick(rank) > 1 for rank in self._ranks)
-        return max(self._script, self._order.script, Script(has_trained))
-
-    @property
-    def is_active(self) -> bool:
-        """Whether the script's ranks restart all together, and not one by one."""
-        is_stopping = self._order.phase is not Phase.TRAIN
-        return bool(self._order.restarts) and (self._known_script.needs_recovery or is_stopping)
-
-    @property
-    def is_stopping(self) -> bool:
-        return self._phase is not Phase.TRAIN
-
-    @property
-    def is_ending(self) -> bool:
-        return self._order.is_ending
-
-    @property
-    def has_losses(self) -> bool:
-        return bool(self._lost or (self._first and self._first.coordinator.lost))
-
-    @property
-    def is_saving(self) -> bool:
-        return bool(self._first and self._first.watcher and self._first.watcher.is_saving)
-
-    @property
-    def stalled_for(self) -> float:
-        """The seconds since a rank of this node has begun an optimizer step."""
-        return clock.now() - self._stepped_at
-
-    @property
-    def status(self) -> int | None:
-        """The job's exit status, once an active supervisor has ended it."""
-        return self._order.status if self._order.phase is Phase.END else None
-
-    @property
-    def next_look(self) -> float | None:
-        if self._first is not None and self._first.watcher is not None and not self.is_stopping:
-            return min(self._first.watcher.next_look, time.monotonic() + POLL)
-        is_waiting = self._exchange is not None or self._lost or self.is_stopping
-        return time.monotonic() + POLL if is_waiting and self._order.restarts else None
+        self._listed_tick = -1
+        self._listed_at = self._next_listing = 0.0
+        self._has_spawned = False
+        self._has_announced_wait = False
 
     def on_note(self, rank: int, note: Note) -> None:
-        is_news = note is Note.RECOVERS and self._script is not Script.RECOVERS
-        if is_news and self._first and self._options.checkpoints:
-            say(
-                "the script uses attach(), leader() or reconfigure, so single ranks restart, and "
-                "the launcher does not wait for --checkpoints"
-            )
-        self._script = max(self._script, _SHOWN_BY.get(note, Script.UNKNOWN))
-        if note is Note.OUTSIDE:
-            self._outside.add(rank)
+        if note in _SHOWN_BY:
+            self.policy.on_script(_SHOWN_BY[note])
         elif note is Note.MEMBER:
-            self._outside.discard(rank)
-            self._lost.pop(rank, None)
+            self.policy.on_member(rank)
+        elif note is Note.OUTSIDE:
+            self.policy.on_outside()
+        elif note is Note.CHECKPOINTS:
+            self.policy.on_checkpoints()
+        elif note is Note.OWN_RANKS and not self._has_spawned:
+            self._has_spawned = True
+            self._say(
+                "the script starts its own ranks, as with torch.multiprocessing.spawn, so the "
+                "launcher cannot follow their steps, and each fault repeats those since the last "
+                "checkpoint; let `papilio run -n` start the ranks to avoid that"
+            )
 
-    def on_exit(self, rank: int, status: int) -> None:
-        if status > 0 and rank in self._outside:  # also a script without an optimizer shows this
-            self._script = max(self._script, Script.UNMODIFIED)
-        if status != 0 and not self.is_stopping:
-            self._lost.setdefault(rank, Loss(status, self._table.tick(rank) // 2))
+    def on_exit(self, now: float, rank: int, status: int, is_final: bool = False) -> Restart | None:
+        return self.policy.on_exit(now, rank, Exit(status, self.table.tick(rank) // 2), is_final)
 
-    def look(self, pids: Mapping[int, int]) -> Action | None:
-        """``pids`` has the running ranks. Raises CannotStart."""
-        step = max(self._table.tick(rank) for rank in self._ranks) // 2
-        if step != self._step:
-            self._step = step
-            self._stepped_at = clock.now()
-        report = Report(self._attempt, self._known_script, step, tuple(pids), dict(self._lost))
-        exchange = self._exchange
-        if self._first is not None:
-            others = exchange.reports() if exchange else {}
-            self._first.look(others | {0: report}, list(pids.values()))
-        order = self._newest_order() or self._order
-        if exchange is not None:
-            exchange.report = report
-            exchange.order = order if self._first else exchange.order
-        if self.is_active and self.status is None and self._has_lost_first_node():
-            say("the first node has not returned; start all nodes again to continue")
-            order = order._replace(phase=Phase.END, status=EXIT_ALL_FAILED)
-        return self._follow(order) if self.status is None else None
+    def _ranks(self) -> Ranks:
+        table, lost = self.table, self.policy.lost
+        is_paused = table.is_paused  # before the tick, which stands still during a pause
+        tick = table.tick(0)
+        is_lacking = table.lacking_step(0) >= max(tick // 2, 1)
+        return Ranks(tick, is_paused, table.size, lost.keys(), not (lost or is_lacking))
 
-    def _follow(self, order: Order) -> Action | None:
-        is_same_launcher = order.attempt.launcher == self._attempt.launcher
-        if order.phase is Phase.TRAIN and is_same_launcher and order.attempt != self._attempt:
-            self._enter(order)
-            return Action.START
-        self._order = order
-        if order.phase is not Phase.TRAIN or not self.is_active:
-            self._attempt = order.attempt
-        if order.phase <= self._phase:
-            return None
-        self._phase = order.phase
-        return Action.TERMINATE if order.phase is Phase.TERMINATE else Action.KILL
+    def next_look(self, now: float) -> float:
+        is_training = self._watcher and self.policy.order.phase is Phase.TRAIN
+        wait = max(self._next_listing - now, _SHORTEST_POLL) if is_training else POLL
+        return now + min(wait, POLL)
 
-    def on_job_restart(self) -> None:
-        """The launcher restarts all ranks of a script for which this supervisor is not active."""
-        assert self._first is not None
-        self._first.begin()
-        self._enter(self._first.coordinator.order)
+    def is_saving(self, now: float) -> bool:
+        return self._watcher is not None and self._watcher.catalog.is_saving(now)
 
-    def postpones_stop(self, grace: float) -> bool:
-        """Whether the ranks train on after SIGTERM, because the steps since the last checkpoint
-        would be lost. They are not lost if only a node other than the first one stops."""
-        if not self._options.checkpoints:
+    def _list(self, now: float, watcher: Watcher, pids: list[int]) -> bool:
+        """Returns True if rank 0 has paused at the first step after a complete checkpoint."""
+        is_paused, tick = self.table.is_paused, self.table.tick(0)
+        has_news = tick != self._listed_tick or watcher.catalog.has_open
+        is_due = now >= self._next_listing and (has_news or now >= self._listed_at + _SCAN)
+        if not (is_paused or is_due):
             return False
-        if self._signalled_at is None:
-            self._signalled_at = clock.now()
-            if self._first is not None and self._order.has_trained and not self.is_stopping:
-                self._first.leave_at_checkpoint(grace)
-        order = self._newest_order() or self._order
-        return order.is_leaving or (not self._first and clock.now() - self._signalled_at < _NEWS)
+        began = self._stopwatch()
+        answer = watcher.look(now, pids, self._ranks)
+        self._listed_tick, self._listed_at = tick, now
+        self._next_listing = now + (self._stopwatch() - began) / _SHARE_OF_TIME
+        if is_paused and (answer is Answer.RELEASE or not self.table.wants_pauses):
+            self.table.release()
+            return False
+        return is_paused and answer is Answer.RESTART
 
-    def leave(self, pids: list[int]) -> None:
-        """The launcher was told to stop, so the other nodes must not count on this one."""
-        self._table.wants_pauses = False
-        self._table.release()
-        if self._exchange is not None:
-            self._exchange.report = None
-        if self._first is not None and self._first.watcher is not None:
-            self._first.watcher.follow_save(pids)
+    def _saves(self, now: float, pids: list[int]) -> Saves:
+        watcher, coordinator = self._watcher, self.policy.coordinator
+        if watcher is None or coordinator is None or not pids:
+            return Saves()
+        try:
+            at_checkpoint = self._list(now, watcher, pids)
+        except Refusal as refusal:
+            self._watcher = None
+            coordinator.refuse(now, str(refusal), EXIT_CANNOT_START)
+            return Saves()
+        catalog = watcher.catalog
+        needs_all_ranks = bool(self.policy.lost) and catalog.needs_all_ranks(self.table.size)
+        return Saves(at_checkpoint, catalog.is_saving(now), needs_all_ranks, catalog.interval)
 
-    def finish(self, status: int, was_stopped: bool) -> None:
-        if self._first is not None:
-            self._first.finish(status, was_stopped)
+    def _facts(self, now: float, saves: Saves) -> Facts:
+        table, ranks = self.table, self.policy.ranks
+        step = max(map(table.tick, ranks), default=0) // 2
+        if step != self._step:
+            self._step, self.stepped_at = step, now
+        lacking_step = max(map(table.lacking_step, ranks), default=0)
+        reports, order = self._nodes.news() if self._nodes else ({}, None)
+        return Facts(step, lacking_step, reports, order, saves)
+
+    def look(self, now: float, pids: list[int]) -> Action | None:
+        """``pids`` are those of the running ranks. Raises CannotStart."""
+        policy, coordinator = self.policy, self.policy.coordinator
+        action = policy.look(now, self._facts(now, self._saves(now, pids)))
+        if action is Action.PREPARE:
+            action = self._prepare(now)
+        if action is Action.START_ALL:
+            self.table.clear(len(policy.order.places) * len(policy.ranks))
+            self.stepped_at = now
+        if self._watcher is not None and pids and policy.lost and action is not Action.START_ALL:
+            self._watcher.protect(are_present=False)
+        if coordinator is not None and not policy.report.is_leaving:
+            self.table.wants_pauses = coordinator.awaits_checkpoint
+            if coordinator.order.phase is Phase.TERMINATE:
+                self.table.release()
+        self._flush()
+        if self._nodes is not None:
+            self._nodes.publish(policy.report, coordinator.order if coordinator else None)
+        return action
+
+    def _flush(self) -> None:
+        while self.policy.messages:
+            self._say(self.policy.messages.pop(0))
+
+    def _prepare(self, now: float) -> Action | None:
+        coordinator, watcher = self.policy.coordinator, self._watcher
+        assert coordinator is not None and self._nodes is not None
+        self._flush()
+        earlier = coordinator.order.attempt.number
+        checkpoint, saved_in, saved_step = None, 0, 0
+        if watcher is not None:
+            try:
+                checkpoint = watcher.prepare(
+                    now,
+                    earlier + 1,
+                    self._ranks(),
+                    coordinator.step,
+                    coordinator.has_failed_at_start,
+                )
+            except Refusal as refusal:
+                coordinator.refuse(now, str(refusal), EXIT_CANNOT_START)
+                return None
+            if watcher.resumed is not None:
+                saved_in, saved_step = watcher.resumed.attempt, watcher.resumed.step
+        if earlier:
+            self._nodes.renew()
+        self.policy.begin(now, checkpoint, saved_in, saved_step)
+        return Action.START_ALL
+
+    def postpones_stop(self, now: float, grace: float) -> bool:
+        """Whether the ranks train on to their next checkpoint. The margin of twice the grace period
+        allows for uneven intervals."""
+        catalog = self._watcher.catalog if self._watcher else None
+        is_near = catalog and (catalog.is_saving(now) or catalog.next_expected < now + 2 * grace)
+        postpones = self.policy.postpones_stop(now, bool(is_near))
+        if postpones and catalog and not self._has_announced_wait:
+            self._has_announced_wait = True
+            self._say(
+                "received SIGTERM, which the script does not handle; its ranks train on until the "
+                f"next checkpoint, for up to {grace:g} s (--grace) or until a second signal"
+            )
+        return postpones
+
+    def leave(self) -> None:
+        """The launcher stops its ranks, so the other nodes must not count on this one."""
+        self.policy.leave()
+        self.table.wants_pauses = False
+        self.table.release()
+
+    def finish(self, now: float, status: int, is_quiet: bool) -> None:
+        """``is_quiet`` says that the ranks of all other nodes have ended too."""
+        coordinator = self.policy.coordinator
+        if coordinator is None:
+            return
+        for line in coordinator.summary():
+            self._say(line)
+        if self._watcher is not None:
+            failed = coordinator.has_failed_at_start
+            self._watcher.finish(now, self._ranks(), status, failed, is_quiet)
 
     def close(self) -> None:
-        if self._exchange is not None and self._exchange.is_alive():
-            self._exchange.close()
-        self._table.close()
+        if self._watcher is not None:
+            self._watcher.close()

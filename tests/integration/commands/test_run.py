@@ -123,18 +123,19 @@ def test_script_that_cannot_start(launch):
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize(("restarts", "expected"), [(2, 0), (1, run.EXIT_SOME_FAILED)])
+@pytest.mark.parametrize(("restarts", "expected"), [(2, 0), (1, run.EXIT_ALL_FAILED)])
 def test_restarts(launch, restarts, expected):
     body = """
     count = int(os.environ["TORCHELASTIC_RESTART_COUNT"])
     print("attempt", count)
+    if rank == 0 and count < 2: wait_for(lambda: False)
     sys.exit(7 if rank == 1 and count < 2 else 0)
     """
     status, out, err = launch(body, "-n", "2", "--restarts", str(restarts))
     assert status == expected
     attempts = [x for x in out.splitlines() if x.startswith("[rank 1]")]
     assert attempts == [f"[rank 1] attempt {i}" for i in range(restarts + 1)]
-    assert f"restart 1 of {restarts}" in err
+    assert f"restart 1 of {restarts}" in err and ("[rank 0] attempt 2" in out) == (restarts == 2)
     assert f"rank 1: exit status {0 if expected == 0 else 7}" in err
 
 
@@ -376,24 +377,20 @@ def test_the_command_runs_ranks_in_new_interpreters(tmp_path):
     assert sorted(done.stdout.splitlines()) == ["[rank 0] 3.0", "[rank 1] 3.0"]
 
 
-def test_a_rank_restarted_in_mid_run_ends_at_once(launch_forked):
-    """Real ranks: the group goes on without it, and it says how it could come back."""
+def test_a_program_without_a_job_restarts_as_a_whole(launch_forked):
     body = """
     import torch, torch.distributed as dist
     dist.init_process_group("papilio")
-    mark(f"pid{rank}")
-    if os.environ["PAPILIO_REJOIN"] == "1":  # while rank 0 runs, its error would restart the job
-        wait_for(lambda: not os.path.exists(f"/proc/{(here / 'pid0').read_text()}"))
+    is_first = os.environ["TORCHELASTIC_RESTART_COUNT"] == "0"
     for step in range(10):
-        if rank == 1 and step == 5: os._exit(9)
+        if rank == 1 and step == 5 and is_first: os._exit(9)
         dist.all_reduce(torch.ones(100))
     dist.destroy_process_group()
-    print("finished")
+    print("finished", is_first, os.environ["PAPILIO_REJOIN"])
     """
     status, out, err = launch_forked(body, "-n", "3", "--restarts", "1")
-    assert status == run.EXIT_SOME_FAILED, err
-    assert "[rank 0] finished" in out and "[rank 2] finished" in out and "[rank 1]" not in out
-    assert "rank 1 was restarted while the others went on" in err and "papilio.attach(" in err
+    assert status == 0 and "exit status 9" in err and "(restart 1 of 1)" in err, err
+    assert out.count("finished False 0") == 3
 
 
 def test_a_restarted_rank_comes_back_into_the_run(launch_forked):

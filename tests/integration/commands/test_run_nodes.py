@@ -12,8 +12,8 @@ from papilio import run
 from papilio._backend.runtime._local_job import open_store
 from papilio._backend.runtime._status import CannotStart
 from papilio._launch.arguments import parse
+from papilio._launch.nodes.orders import Attempt, Order, Report, Script
 from papilio._launch.placement import Placement, first_host
-from papilio._launch.recovery.supervisor import Supervisor
 from papilio._launch.rendezvous import Rendezvous
 from papilio._membership.store import client
 
@@ -78,7 +78,7 @@ def test_host_lists():
 @pytest.mark.parametrize(
     ("flags", "variables", "says"),
     [
-        ("--nnodes 1:4", {}, "must be one positive number"),
+        ("--nnodes 4:1", {}, "must be a positive number, or MIN:MAX"),
         ("--nnodes 2 --standalone", {}, "--standalone runs on one node"),
         ("--nnodes 2 --master-addr a", {}, "needs --node-rank"),
         ("--nnodes 4", BATCH, "needs --node-rank"),
@@ -112,9 +112,8 @@ def test_a_second_node_needs_the_store_of_its_own_job(tmp_path, capsys):
     with contextlib.ExitStack() as stack:
         first = stack.enter_context(Rendezvous(Placement(2, port, nodes=2, run_id="x")))
         first.join(1)
-        supervisor = Supervisor(parse([*flags, str(script)])[0], first)
-        stack.callback(supervisor.close)
-        supervisor.begin(bool)
+        order = Order(Attempt("first", 1), (0, 1), restarts=0)
+        first.publish(Report(order.attempt, order.places, Script.PLAIN, 0, 0, (), {}), order)
         assert run.main([*flags, str(script)]) == run.EXIT_CANNOT_START
         assert "but the first node runs job 'x'" in capsys.readouterr().err
         assert run.main([*flags, "--rdzv-id=x", "--max-restarts=5", str(script)]) == 0

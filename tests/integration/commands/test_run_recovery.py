@@ -103,11 +103,11 @@ def test_the_loss_of_rank_0_restarts_all_ranks_at_once(with_flags):
 )
 def test_a_half_written_checkpoint_is_never_used(style):
     log = launch(flags_for(style), "--style", style, "--kill-while-saving=20")
-    assert "is incomplete, and has been moved to" in log, log
+    assert "is incomplete" in log and ("has been moved" in log) == (style != "file"), log
     assert steps() == [*range(1, 21), *range(11, 41)], log
     check_weights()
     halves = [path for path in pathlib.Path("out/.papilio-recovery").rglob("*") if path.is_file()]
-    assert 100 in [path.stat().st_size for path in halves]
+    assert (100 in [path.stat().st_size for path in halves]) == (style != "file")
 
 
 def test_sharded_state_restarts_at_once():
@@ -130,18 +130,45 @@ def test_all_ranks_restart_if_no_checkpoint_comes_in_time():
     check_weights()
 
 
-def test_a_checkpoint_that_lacks_a_file_of_the_absent_rank_is_given_up():
+def test_a_script_that_needs_a_file_of_each_rank_restarts_at_once():
     log = launch(flags_for("own-files"), "--style=own-files", "--kill=2:13")
-    assert "the script cannot resume from out/step_20" in log and "ran without" not in log, log
-    assert steps()[:20] == ALL_STEPS[:20] and steps()[-30:] == ALL_STEPS[10:], log
+    assert "need a file from each rank" in log and "ran without" not in log, log
+    assert steps()[-30:] == ALL_STEPS[10:], log
     check_weights()
 
 
-def test_survivors_that_finish_first_are_no_success():
-    log = launch(["--restarts=1", "--backend=papilio"], "--kill=2:13", status=1)
-    assert "the script has ended without rank 2" in log, log
+@pytest.mark.parametrize("fault", tiers.cases(["kill", "exit"], ci=["exit"]))
+def test_survivors_that_finish_without_a_restart_are_no_success(fault):
+    log = launch(["--backend=papilio"], "--kill=2:13", f"--fault={fault}", status=1)
+    assert ("a rank that has exited early" in log) == (fault == "exit"), log
+    check_weights(lacking=27)
+
+
+@pytest.mark.nightly
+def test_with_keep_going_the_survivors_train_to_the_end():
+    log = launch(["--restarts=1", "--backend=papilio", "--keep-going"], "--kill=2:13")
     assert "optimizer steps 14 to 40 of start 1 ran without rank 2" in log, log
     check_weights(lacking=27)
+
+
+@pytest.mark.nightly
+def test_without_checkpoints_any_loss_restarts_all_ranks_at_once():
+    log = launch(["--restarts=1", "--backend=papilio"], "--style=finds-it", "--kill=2:13")
+    assert "only with --checkpoints can the others train on" in log, log
+    check_weights()
+
+
+@pytest.mark.nightly
+def test_a_rank_that_exits_with_0_too_early_is_lost():
+    log = launch(flags_for("file"), "--kill=2:13", "--fault=exit")
+    assert "rank 2 is lost" in log and steps() == ALL_STEPS, log
+    check_weights(lacking=7)
+
+
+def test_a_pattern_that_matches_nothing_restarts_no_training():
+    flags = ["--restarts=1", "--backend=papilio", "--checkpoints=out/lsat.pt", *RESUME]
+    log = launch(flags, "--kill=0:13", status=69, ranks=1)
+    assert "no checkpoint matches out/lsat.pt" in log and steps() == ALL_STEPS[:13], log
 
 
 def test_the_same_command_continues_a_job_that_has_run_out_of_restarts():

@@ -1,6 +1,5 @@
 """`papilio run --restarts` when all ranks die, and when one dies after the last step."""
 
-import random
 import re
 import subprocess
 import sys
@@ -10,60 +9,8 @@ from test_run import HEAD, launch_forked  # noqa: F401
 
 from bench.bed import forked
 from bench.bed.ports import reserved_port
-from papilio._backend.runtime._notes import Note
-from papilio._launch.restarts import Restarts
 
 pytestmark = pytest.mark.timeout(180)
-
-KILLED = -9
-
-
-def test_errors_back_off_and_kills_do_not():
-    restarts = Restarts(range(2), 20, whole_job=True)
-    pauses = [restarts.on_exit(1, 1, 5.0, 0.0).pause for _ in range(8)]
-    assert pauses == [0, 1, 2, 4, 8, 16, 30, 30]
-    assert restarts.take_due(29.0) == {} and restarts.take_due(30.0) == {1: True}
-    assert restarts.on_exit(1, KILLED, 5.0, 40.0).pause == 0
-    assert restarts.on_exit(1, 1, 5.0, 50.0).pause == 0
-
-
-def test_only_an_hour_as_a_member_resets_the_count():
-    restarts = Restarts(range(2), 1, whole_job=False)
-    assert restarts.on_exit(1, 1, 5.0, 0.0).number == 1
-    restarts.on_note(1, Note.MEMBER)
-    assert restarts.on_exit(1, 1, 3600.0, 0.0).number == 1
-    assert restarts.on_exit(1, 1, 3600.0, 0.0) is None
-
-
-@pytest.mark.quick
-@pytest.mark.parametrize("seed", range(200))
-def test_no_member_is_ever_killed_and_every_job_ends(seed):
-    """The model knows which processes have the state. All of them fail, or finish, in the end."""
-    draw, limit, size = random.Random(seed), seed % 4, 1 + seed % 3
-    restarts = Restarts(range(size), limit, whole_job=True)
-    has_state, starts, finished = dict.fromkeys(range(size), True), 0, False
-    if checkpoints := draw.random() < 0.5:
-        restarts.on_note(0, Note.CHECKPOINTS)
-    now = 0.0
-    while has_state or restarts.next_due is not None:
-        now += 20
-        rank = draw.choice(list(has_state)) if has_state else None
-        if rank is not None and (has_state[rank] or draw.random() < 0.3):
-            status = 0 if has_state.pop(rank) and draw.random() < 0.2 else draw.choice([1, KILLED])
-            finished |= status == 0
-            restarts.on_exit(rank, status, 20.0, now)
-        elif rank is not None:
-            has_state[rank] = any(has_state.values())
-            restarts.on_note(rank, Note.MEMBER if has_state[rank] else Note.OUTSIDE)
-        if restarts.job_must_restart(bool(has_state)):
-            assert not any(has_state.values()) and (checkpoints or not finished)
-            has_state, finished = {}, False
-            restarts.restart_job(now)
-        for rank, rejoins in restarts.take_due(now).items():
-            assert rank not in has_state
-            has_state[rank], starts = not rejoins, starts + 1
-        assert starts <= 2 * limit * size
-
 
 # Each step subtracts 1 from the weight, so the weight counts the updates independently of the job.
 TRAINING = """

@@ -47,6 +47,7 @@ def evaluate():
 
 FAULTS = {
     "kill": lambda: os.kill(os.getpid(), signal.SIGKILL),
+    "exit": lambda: os._exit(0),
     "stop": lambda: os.kill(os.getpid(), signal.SIGSTOP),
     "block": lambda: threading.Event().wait(),
     "keep-gil": lambda: [ctypes.PyDLL(None).pause() for _ in range(2)],
@@ -79,7 +80,8 @@ def save(step):
     if args.style in ("folder", "own-files"):
         folder = pathlib.Path(f"out/step_{step}")
         folder.mkdir(exist_ok=True)
-        torch.save(torch.get_rng_state(), folder / f"random_{rank}.pt")
+        name = f"random_{rank}.pt" if args.style == "own-files" else f"rng_state_{rank}.pth"
+        torch.save(torch.get_rng_state(), folder / name)
         dist.barrier()
         if rank == 0:
             write(state, folder / "model.pt", step)
