@@ -5,6 +5,7 @@ import atexit
 import functools
 import math
 import os
+import signal
 import time
 import weakref
 from typing import Any
@@ -70,18 +71,24 @@ class _StepCounter:
         """The gradients of that step have been averaged."""
         if step > self._steps:
             self._steps = step
-            if self._has_lacked_rank():
-                self._table.set_lacking_step(self._rank, step)
+            self._note_absences(step)
             self._table.set_tick(self._rank, 2 * step)
             self._pause()
 
-    def _has_lacked_rank(self) -> bool:
+    def _note_absences(self, step: int) -> None:
         """A script may also step an optimizer without a collective, after the others have ended."""
         group = Group.if_papilio() if _native.load.cache_info().currsize else None
         if group is None or group.is_shut_down or group.calls == self._calls:
-            return False
+            return
         self._calls = group.calls
-        return any(one.late or _GONE & set(one.blamed.values()) for one in group.reports(1))
+        for report in group.reports(1):
+            gone = {rank for rank, why in report.blamed.items() if why in _GONE}
+            if gone or report.late:
+                self._table.set_lacking_step(self._rank, step)
+            # Its launcher may be gone too, so nothing would protect the checkpoints.
+            if 0 in gone and self._table.watches_checkpoints:
+                group.say("stops, because rank 0 is lost and all ranks must restart")
+                raise SystemExit(128 + signal.SIGTERM)
 
     @torch._disable_dynamo
     def after_step(self, *_: Any) -> None:

@@ -9,6 +9,7 @@ _step_table.py defines the ticks by which rank 0 reports its steps.
 import collections
 import enum
 import functools
+import itertools
 import math
 import operator
 from collections.abc import Collection, Mapping
@@ -78,8 +79,8 @@ class Catalog:
     def overwrites(self) -> bool:
         """Whether the next save may go to an existing path."""
         paths = [entry.path for entry in self.entries if entry.state is not State.UNUSABLE]
-        numbers = {tuple(listing.numbers_of(path)) for path in paths}
-        return len(numbers) < max(len(paths), 2)
+        pairs = itertools.pairwise(map(listing.numbers_of, paths))
+        return len(paths) < 2 or any(earlier >= later for earlier, later in pairs)
 
     def _open(self) -> list[Entry]:
         own = (entry for entry in self.entries if entry.attempt == self.attempt)
@@ -102,8 +103,7 @@ class Catalog:
         """Whether the survivors of a loss cannot write a complete checkpoint."""
         if any(e.state is State.UNUSABLE and e.attempt == self.attempt for e in self.entries):
             return True
-        last = self._models(None)[-1:]
-        return any(listing.has_file_of_each_rank(one.path, one.files, size) for one in last)
+        return any(_has_rank_files(one, size) for one in self._models(None)[-1:])
 
     def _models(self, entry: Entry | None) -> list[Entry]:
         """The two saves before it that show which files it needs."""
@@ -112,11 +112,16 @@ class Catalog:
         return ([one for one in complete if one.has_all_ranks] or complete)[-2:]
 
     def _needed(self, entry: Entry) -> collections.Counter[str]:
-        shapes = [listing.shape_of(one.written) for one in self._models(entry)]
+        shapes = [listing.shape_of(one.written - _constant(one, entry)) for one in self._models(entry)]
         return functools.reduce(operator.and_, shapes) if shapes else collections.Counter()
 
     def lacks_files(self, entry: Entry) -> bool:
-        return bool(self._needed(entry) - listing.shape_of(entry.written))
+        if self._needed(entry) - listing.shape_of(entry.written):
+            return True
+        # If no listing has told two saves apart, the second one may be unfinished.
+        last = self._models(entry)[-1:]
+        may_be_two = last and last[0].path == entry.path and entry.last_step > entry.earliest_step + 1
+        return bool(may_be_two) and not _ends_alike(entry, last[0])
 
     def proves_itself(self, entry: Entry) -> bool:
         """Whether a save is complete although the ranks have not shown that. A file of an unknown
@@ -124,7 +129,7 @@ class Catalog:
         if listing.is_damaged(entry.files) or self.lacks_files(entry):
             return False
         models = self._models(entry)
-        if entry.is_foreign or not models or self._tick // 2 >= entry.due:
+        if entry.is_foreign or not models:
             return True
         needed = self._needed(entry)
         sizes = {(listing.kind_of(n), f.size) for one in models for n, f in one.files.items()}
@@ -133,9 +138,7 @@ class Catalog:
             is_doubtful = file.content is Content.UNKNOWN and (kind, file.size) not in sizes
             if is_doubtful and kind in needed:
                 return False
-        # Of two saves that no listing has told apart, the second may have been cut off.
-        may_be_two = models[-1].path == entry.path and self._tick // 2 > entry.earliest_step + 1
-        return not may_be_two or _last_kind(entry) == _last_kind(models[-1])
+        return True
 
     def observe(
         self,
@@ -164,7 +167,10 @@ class Catalog:
                 entry.changed = now
             has_no_steps = not ranks.tick and now - entry.changed >= _STALLED
             is_whole = self.is_in_place(entry) and not listing.is_damaged(entry.files)
-            if is_whole and entry.path not in writing and (step >= entry.due or has_no_steps):
+            # Steps say nothing of a save in the background.
+            is_shown = step > entry.step + 1 and self.proves_itself(entry)
+            has_gone_on = step >= entry.due or has_no_steps or is_shown
+            if is_whole and entry.path not in writing and has_gone_on:
                 self._judge(now, entry, ranks)
         self._tick = ranks.tick
         self._has_paused |= ranks.is_paused
@@ -176,8 +182,8 @@ class Catalog:
             return
         self.has_news = True
         entry = self.latest(path)
-        if entry is None or self._is_next_save(entry, fresh):
-            if entry is not None and entry.has_ended:
+        if entry is None or self._is_next_save(entry, fresh, ranks.tick // 2):
+            if entry is not None:
                 self._vouch_for(entry, ranks)
             entry = Entry(path, files, fresh, attempt=self.attempt, is_awaited=self._has_paused)
             entry.earliest_step, entry.step = self._tick // 2, ranks.tick // 2
@@ -191,23 +197,24 @@ class Catalog:
             if entry.attempt != self.attempt:  # such as the result of an evaluation
                 return
             entry.state = State.OPEN
-        entry.changed, entry.has_ended = now, False
+        entry.changed, entry.last_step, entry.has_ended = now, ranks.tick // 2, False
 
-    def _is_next_save(self, entry: Entry, fresh: set[str]) -> bool:
+    def _is_next_save(self, entry: Entry, fresh: set[str], step: int) -> bool:
         """Otherwise, the same save goes on, or somebody has added a note to its folder."""
         if not entry.has_ended:
-            return False
+            is_later = step > entry.step + 1
+            return is_later and is_overwritten_by(entry, self.seen[entry.path])
         if entry.state is State.UNUSABLE:
             return True
         own = entry.written if entry.state is State.OPEN else entry.files.keys()
         has_lost_files = not entry.files.keys() <= self.seen[entry.path].keys()
-        is_overwritten = self.overwrites and entry is self.entries[-1]
-        return bool(fresh & own or has_lost_files) and (is_overwritten or listing.has_data(fresh))
+        is_exposed = self.overwrites and entry is self.entries[-1]
+        return bool(fresh & own or has_lost_files) and (is_exposed or listing.has_data(fresh))
 
     def _vouch_for(self, entry: Entry, ranks: Ranks) -> None:
         """The script has gone on to its next save, so this one was meant to have fewer files."""
         is_own = entry.attempt == self.attempt and entry.state is State.OPEN
-        if is_own and ranks.are_present and listing.has_data(entry.written):
+        if is_own and (ranks.are_present or entry.has_all_ranks) and listing.has_data(entry.written):
             entry.state, entry.has_all_ranks = State.COMPLETE, True
 
     def _judge(self, now: float, entry: Entry, ranks: Ranks) -> None:
@@ -218,6 +225,8 @@ class Catalog:
                 if earlier.has_ended:
                     self._vouch_for(earlier, ranks)
         lacks_files = self.lacks_files(entry)
+        if not ranks.are_present and _has_rank_files(entry, ranks.size):
+            lacks_files = not self.proves_itself(entry)  # a rank may have died while it wrote
         if not ranks.are_present and not any(one.has_all_ranks for one in self._models(entry)):
             if not ranks.lost:
                 return
@@ -284,6 +293,33 @@ class Catalog:
                     self.journal.older.add(entry.path)
 
 
-def _last_kind(entry: Entry) -> str:
-    times = {name: entry.files[name].modified for name in entry.written}
-    return listing.kind_of(max(sorted(times), key=times.__getitem__, default=""))
+def _has_rank_files(entry: Entry, size: int) -> bool:
+    return listing.has_file_of_each_rank(entry.path, frozenset(entry.files), size)
+
+
+def is_overwritten_by(entry: Entry, files: Files) -> bool:
+    """Whether a file that the save had written has begun anew, and has not just grown."""
+    pairs = ((entry.files[name], files[name]) for name in entry.written & files.keys())
+    return any(
+        old != new and (old.content is Content.WHOLE or new.size <= old.size) for old, new in pairs
+    )
+
+
+def _constant(earlier: Entry, entry: Entry) -> set[str]:
+    """The settings that a script writes once. A save that wrote them again would have done so
+    before the files that came after them last time."""
+    times = [earlier.files[name].modified for name in entry.written & earlier.written]
+    stale = (entry.files.keys() & earlier.written) - entry.written
+    text = (name for name in stale if not listing.has_data([name]))
+    return {name for name in text if earlier.files[name].modified < max(times, default=0)}
+
+
+def _ends_alike(entry: Entry, earlier: Entry) -> bool:
+    """Whether both saves have written the same file last. Ranks write theirs in any order."""
+    names = [name for name in entry.written & earlier.written if not listing.is_of_rank(name)]
+
+    def last_of(files: Files) -> set[str]:
+        time = max(files[name].modified for name in names)
+        return {name for name in names if files[name].modified == time}
+
+    return not names or bool(last_of(entry.files) & last_of(earlier.files))

@@ -87,7 +87,8 @@ class Coordinator:
 
     @property
     def has_failed_at_start(self) -> bool:
-        return not self.step and any(one.is_error for one in self.lost.values())
+        """With errors of the script, and not because a rank was killed."""
+        return not self.step and {one.is_error for one in self.lost.values()} == {True}
 
     def begin(self, now: float, checkpoint: str | None, saved_in: int, saved_step: int) -> None:
         """The checkpoint is from that step of the attempt ``saved_in``, or from an earlier job."""

@@ -168,7 +168,10 @@ class Disk:
         if by_links:
             with contextlib.suppress(OSError):
                 return self._make(path, listed, name, os.link)
-        self._thread = threading.Thread(target=self._copy, args=(path, listed, name), daemon=True)
+        self._in_background(lambda: self._copy(path, listed, name))
+
+    def _in_background(self, work: Callable[[], None]) -> None:
+        self._thread = threading.Thread(target=work, daemon=True)
         self._thread.start()
 
     def _copy(self, path: str, listed: Files, name: str) -> None:

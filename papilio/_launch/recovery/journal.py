@@ -33,6 +33,7 @@ class Entry:
     attempt: int = 0  # in which it was saved; 0 for an earlier launcher's
     earliest_step: int = 0  # after which it can have been saved
     step: int = 0  # at which it was first seen
+    last_step: int = 0  # at which it was last seen to change
     due: float = math.inf  # the step whose beginning shows that the save has ended
     changed: float = -math.inf  # the time at which it was last seen to change
     is_awaited: bool = False  # it has appeared after rank 0's first pause

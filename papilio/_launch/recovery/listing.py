@@ -2,6 +2,7 @@
 
 import collections
 import enum
+import functools
 import itertools
 import re
 import statistics
@@ -53,6 +54,10 @@ def has_data(names: Iterable[str]) -> bool:
     return not all(map(_TEXT.search, names))
 
 
+def is_of_rank(name: str) -> bool:
+    return "rank" in name or name.endswith(".distcp") or _OPTIONAL.search(name) is not None
+
+
 def is_sealed(files: Files) -> bool:
     """Whether its format shows that no further file will come."""
     return "" in files or any(map(_SEAL.search, files))
@@ -75,10 +80,11 @@ def _series(names: Iterable[str]) -> Iterator[set[int]]:
     return iter(series.values())
 
 
-def has_file_of_each_rank(path: str, files: Files, size: int) -> bool:
+@functools.lru_cache(maxsize=4)
+def has_file_of_each_rank(path: str, names: frozenset[str], size: int) -> bool:
     """The other ranks' files may also lie beside a match that is named after one rank."""
     is_named_after_rank = re.search(r"rank[-_=]?\d+[^/]*$", path) is not None
-    return size > 1 and (is_named_after_rank or set(range(size)) in _series(files))
+    return size > 1 and (is_named_after_rank or set(range(size)) in _series(names))
 
 
 def has_files_of_survivors(files: Files, size: int, lost: Collection[int]) -> bool:

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from papilio._launch.recovery import listing
-from papilio._launch.recovery.catalog import DEPTH, Catalog
+from papilio._launch.recovery.catalog import DEPTH, Catalog, is_overwritten_by
 from papilio._launch.recovery.journal import Entry, Journal, State
 from papilio._launch.recovery.listing import Files
 
@@ -44,7 +44,7 @@ def open_catalog(journal: Journal, found: Mapping[str, Files]) -> Catalog:
         is_rewritten = listing.shape_of(fresh[path]) >= listing.shape_of(entry.written)
         if not fresh[path]:
             continue
-        if is_last and entry.state is State.OPEN and not _ended(entry, fresh[path]):
+        if is_last and entry.state is State.OPEN and not is_overwritten_by(entry, files):
             entry.files, entry.written = files, (entry.written | fresh[path]) & files.keys()
         elif (is_rewritten and (is_last or not is_copied)) or _is_cut(catalog, entry, fresh[path]):
             new[path] = files
@@ -66,11 +66,6 @@ def _fresh(files: Files, entry: Entry | None) -> set[str]:
 
 def _sizes(files: Files) -> dict[str, int]:
     return {name: file.size for name, file in files.items()}
-
-
-def _ended(entry: Entry, fresh: set[str]) -> bool:
-    """Whether the next save has overwritten a file that this one had finished."""
-    return any(entry.files[name].content is listing.Content.WHOLE for name in fresh & entry.written)
 
 
 def _is_cut(catalog: Catalog, entry: Entry, fresh: set[str]) -> bool:
@@ -99,7 +94,8 @@ def _append(catalog: Catalog, new: Mapping[str, Files], fresh: Mapping[str, set[
         if successor is not None:  # what was added after the next save is no part of this one
             limit = min(file.modified for file in new[successor].values())
             written = {name for name in written if new[path][name].modified <= limit} or written
-        entry = Entry(path, new[path], written, is_foreign=journal.is_closed, earliest_step=-2)
+        entry = Entry(path, new[path], written, is_foreign=journal.is_closed)
+        entry.last_step = 0 if entry.is_foreign else 2  # nobody has watched it
         journal.entries.append(entry)
         if entry.is_foreign and catalog.proves_itself(entry):
             entry.state, entry.has_all_ranks = State.COMPLETE, True

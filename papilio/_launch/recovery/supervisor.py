@@ -120,7 +120,7 @@ class Supervisor:
             coordinator.refuse(now, str(refusal), EXIT_CANNOT_START)
             return Saves()
         catalog = watcher.catalog
-        needs_all_ranks = bool(self.policy.lost) and catalog.needs_all_ranks(self.table.size)
+        needs_all_ranks = catalog.needs_all_ranks(self.table.size)
         return Saves(at_checkpoint, catalog.is_saving(now), needs_all_ranks, catalog.interval)
 
     def _facts(self, now: float, saves: Saves) -> Facts:

@@ -181,17 +181,18 @@ class Watcher:
                 self._set_aside(entry.path, why)
             elif entry.path != chosen.path:
                 self._say(f"{entry.path} {why}")
-        for empty in [one for one, files in catalog.seen.items() if not files]:
-            is_newer = listing.numbers_of(empty) > listing.numbers_of(chosen.path)
-            if is_newer and empty in disk.paths():
-                self._set_aside(empty, "is incomplete")
+        for other in set(disk.paths()) - catalog.journal.older:
+            is_newer = listing.numbers_of(other) > listing.numbers_of(chosen.path)
+            is_alike = listing.kind_of(other) == listing.kind_of(chosen.path) and other != chosen.path
+            if is_alike and (is_newer or not self._names_checkpoint) and not disk.files_of(other):
+                self._set_aside(other, "is empty")
         resume.accept(choice)
         self._say(f"the ranks resume from {path}")
         return path
 
     def _set_aside(self, path: str, why: str) -> None:
         self._say(f"{path} {why}, and has been moved to {self._disk.set_aside(path)}")
-        del self.catalog.seen[path]
+        self.catalog.seen.pop(path, None)
 
     def _restore(self, entry: Entry) -> None:
         catalog, disk = self.catalog, self._disk
