@@ -14,6 +14,10 @@ from papilio._membership.invitations.invitation import FOUNDER
 from papilio._membership.links import link_discovery
 
 REVOKED = "the job's owner has revoked this invitation; ask for a new one"
+_VALIDATOR = (
+    "another validator, because they may still be training beyond its reach. If all of them have "
+    "stopped, start one, or pass --wait-for 1 to begin alone"
+)
 _HOLDER, _BEGIN = "contact/holder", "contact/begin"
 _POLL = 0.1  # seconds, like the five below
 _ANSWER = 5.0
@@ -32,13 +36,21 @@ class RefusedForGood(Refused):
 
 
 class Entrance:
-    def __init__(self, directory: Directory, rank: int, say: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        directory: Directory,
+        rank: int,
+        say: Callable[[str], None],
+        needs_validator: bool = False,
+    ) -> None:
+        """With ``needs_validator``, a founder begins no run before it has reached another one."""
+        self._needs_validator = needs_validator
         self._directory = directory
         self._rank = rank
         self._say = say
         self._ran_before = bool(directory.known)
         self._offered: View | None = None
-        self._awaited = ""
+        self._awaited = self._reported = ""
         self._rules = Founding(time.monotonic(), rank, _LISTEN if self._ran_before else 0)
         directory.mail.serve(_HOLDER, self._on_holder)
         directory.mail.serve(_BEGIN, self._on_begin)
@@ -54,7 +66,8 @@ class Entrance:
             own = own if waited < min(_OWN_RANKS, timeout / 2) else 1
             if waited > timeout:
                 raise Refused(f"it timed out after {timeout:g} s of waiting for {self._awaited}")
-            if waited > report_at:
+            if self._awaited == _VALIDATOR != self._reported or waited > report_at:
+                self._reported = self._awaited
                 report_at += _NEXT_REPORT
                 self._say(f"is waiting for {self._awaited}")
             time.sleep(_POLL)
@@ -75,8 +88,12 @@ class Entrance:
             }
         present = waiting | {0: directory.record}
         wanted = max(wanted, len({*present, *range(own)}))
+        is_cut_off = self._needs_validator and not any(
+            one.rank not in directory.invitation.ranks and not is_miner(record)
+            for record, one in directory.ranks().items()
+        )
         seen = Observation(
-            directory.is_revoked, settled, bool(members), bool(refusals), len(present)
+            directory.is_revoked, settled, bool(members), bool(refusals), len(present), is_cut_off
         )
         match self._rules.look(time.monotonic(), seen, wanted):
             case Action.REVOKED:
@@ -93,6 +110,8 @@ class Entrance:
                 return self._found(present)
             case Action.LISTEN:
                 self._awaited = f"members that may still be training (usually {_LISTEN:g} s)"
+            case Action.AWAIT_VALIDATOR:
+                self._awaited = _VALIDATOR
             case Action.AWAIT_RANKS:
                 self._awaited = f"{wanted} ranks (--wait-for or -n), and has {len(present)} so far"
             case Action.AWAIT_OTHERS:

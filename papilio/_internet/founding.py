@@ -10,6 +10,7 @@ class Observation(NamedTuple):
     validators: bool  # of a running job are connected
     refused: bool  # for good, by a member
     starting: int  # ranks that wait for a run, including the founder
+    is_cut_off: bool = False  # other validators may be training, and none is connected
 
 
 class Action(enum.Enum):
@@ -18,6 +19,7 @@ class Action(enum.Enum):
     REFUSED = enum.auto()
     AWAIT_OTHERS = enum.auto()  # only rank 0 founds a run
     LISTEN = enum.auto()
+    AWAIT_VALIDATOR = enum.auto()
     AWAIT_RANKS = enum.auto()
     FOUND = enum.auto()
 
@@ -41,4 +43,6 @@ class Founding:
             return Action.AWAIT_OTHERS
         if not seen.settled or now - self._quiet_since < self._listen:
             return Action.LISTEN
+        if seen.is_cut_off:
+            return Action.AWAIT_VALIDATOR
         return Action.FOUND if seen.starting >= wanted else Action.AWAIT_RANKS

@@ -1,5 +1,6 @@
 """Watches a rank's place in the job: saves what it has learned, warns, and ends a lost rank."""
 
+import contextlib
 import dataclasses
 import os
 import time
@@ -40,9 +41,13 @@ class Monitor:
 
     def __init__(self, directory: Directory, say: Callable[[str], None]) -> None:
         self.world: Group | None = None  # the default group, once it has begun
+        self._folder = JobFolder(directory.invitation.owner)
+        # On the founder, the ranks of other hosts' validators that may be in a running job.
+        self.validators = self._folder.validators() if 0 in directory.invitation.ranks else set()
         self._directory = directory
         self._say = say
         self._saved = directory.known, "", directory.decisions
+        self._has_followed = False
         self._due: dict[str, float] = {}
 
     def tick(self) -> None:
@@ -55,6 +60,8 @@ class Monitor:
         directory.own = dataclasses.replace(
             directory.own, starts=False, place=place if inside else ""
         )
+        if inside and directory.own.rank == 0:
+            self._follow_validators(world)
         if directory.is_revoked:
             self._end(REVOKED, EXIT_REFUSED)
         runs = {heard.place for heard in directory.validators().values()}
@@ -81,6 +88,20 @@ class Monitor:
                 "must pass --announce as well as --listen"
             )
 
+    def _follow_validators(self, world: Group) -> None:
+        """One that has vanished without leaving may train on beyond a broken network."""
+        directory, view = self._directory, world.view()
+        met = {heard.rank or 0 for heard in directory.validators().values()}
+        gone = {peer.rank for peer in world.peers() if peer.state == "left"}
+        # A new run has no predecessor that could be running.
+        earlier = self.validators if self._has_followed or view.number != 1 else set()
+        current = (earlier | met) - gone - set(directory.invitation.ranks)
+        self._has_followed = True
+        if current != self.validators:
+            self.validators = current
+            with contextlib.suppress(OSError):  # _save() reports that
+                self._folder.set_validators(current)
+
     def _begins(self, name: str, holds: bool) -> bool:
         """Returns True once for each period in which the condition holds."""
         if not holds:
@@ -98,10 +119,9 @@ class Monitor:
         changed = {rank: some for rank, some in known.items() if self._saved[0].get(rank) != some}
         self._saved = current
         try:
-            folder = JobFolder(directory.invitation.owner)
-            folder.remember(changed, revoked)
+            self._folder.remember(changed, revoked)
             if decided:  # the ledger takes them from there
-                folder.add_decisions(decided)
+                self._folder.add_decisions(decided)
         except (OSError, ValueError) as error:
             self._say(f"cannot save addresses and revocations ({error}); check PAPILIO_HOME")
 

@@ -141,7 +141,7 @@ class InvitedJob(contextlib.ExitStack):
             "PAPILIO_LISTEN": options.listen,
             "PAPILIO_ANNOUNCE": options.announce,
             "PAPILIO_PEERS": " ".join(options.peer),
-            "PAPILIO_WAIT_FOR": str(options.wait_for or 1),
+            "PAPILIO_WAIT_FOR": str(options.wait_for or ""),
             "PAPILIO_SERVE": "" if options.serve is None else str(options.serve),
         }
 
@@ -177,6 +177,9 @@ class InvitedJob(contextlib.ExitStack):
 
     def announce_end(self, has_checkpoints: bool) -> None:
         advice = ""
+        if self._options.start:
+            with contextlib.suppress(OSError, ValueError):
+                self._folder.set_validators(())
         if has_checkpoints and self._options.start:
             advice = (
                 ". To give its final model to members that were away, run the same command again "

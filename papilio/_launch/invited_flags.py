@@ -70,7 +70,13 @@ def add_run_flags(parser: argparse.ArgumentParser) -> None:
     role.add_argument("--join", metavar="FILE|CODE", help="an invitation, or an open job's code")
     add_member_flags(group)
     add("--slots", type=_count, metavar="N", help=f"the most ranks ({owner.DEFAULT_SLOTS})")
-    add("--wait-for", type=_count, metavar="N", help="begin when N ranks are present (1)")
+    add(
+        "--wait-for",
+        type=_count,
+        metavar="N",
+        help="begin when N ranks are present (default: 1, but a founder that returns needs one "
+        "of the validators that it has left behind)",
+    )
     add("--allow-pickle", action="store_true", help="let object collectives run members' code")
     add("--job", metavar="NAME", help="a name, if this host founds several jobs")
     add(

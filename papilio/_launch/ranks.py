@@ -334,7 +334,7 @@ class Launcher:
             if stops and self._cluster:
                 self._cluster.outstay_leaving_nodes(lambda: stops[1:])
             is_quiet = self._cluster is None or self._cluster.have_others_stopped
-            self._supervisor.finish(clock.now(), status, is_quiet)
+            self._supervisor.finish(status, is_quiet)
             # A node that fails by itself exits at once, so that its scheduler can restart it.
             if status == 0 or self._policy.status is not None:
                 self._rendezvous.finish(self._stopping.grace, lambda: stops)

@@ -307,7 +307,7 @@ class Promises:
                 self._floor_at_fault = value
             self.is_intact = False
         elif kind == "begins" and rank == 0:
-            if self._faults_without_step >= 2:  # the launcher cannot tell them from a bad checkpoint
+            if self._faults_without_step >= 2:  # they look like a bad checkpoint
                 self._floor = self._floor_at_fault = min(max(self._floor, self._floor_at_fault), 1)
             floor = max(self._floor, self._floor_at_fault)
             assert value is not None or not floor, f"a start from a damaged checkpoint ({floor})"

@@ -112,7 +112,9 @@ class Catalog:
         return ([one for one in complete if one.has_all_ranks] or complete)[-2:]
 
     def _needed(self, entry: Entry) -> collections.Counter[str]:
-        shapes = [listing.shape_of(one.written - _constant(one, entry)) for one in self._models(entry)]
+        shapes = [
+            listing.shape_of(one.written - _constant(one, entry)) for one in self._models(entry)
+        ]
         return functools.reduce(operator.and_, shapes) if shapes else collections.Counter()
 
     def lacks_files(self, entry: Entry) -> bool:
@@ -120,7 +122,9 @@ class Catalog:
             return True
         # If no listing has told two saves apart, the second one may be unfinished.
         last = self._models(entry)[-1:]
-        may_be_two = last and last[0].path == entry.path and entry.last_step > entry.earliest_step + 1
+        may_be_two = (
+            last and last[0].path == entry.path and entry.last_step > entry.earliest_step + 1
+        )
         return bool(may_be_two) and not _ends_alike(entry, last[0])
 
     def proves_itself(self, entry: Entry) -> bool:
@@ -214,7 +218,11 @@ class Catalog:
     def _vouch_for(self, entry: Entry, ranks: Ranks) -> None:
         """The script has gone on to its next save, so this one was meant to have fewer files."""
         is_own = entry.attempt == self.attempt and entry.state is State.OPEN
-        if is_own and (ranks.are_present or entry.has_all_ranks) and listing.has_data(entry.written):
+        if (
+            is_own
+            and (ranks.are_present or entry.has_all_ranks)
+            and listing.has_data(entry.written)
+        ):
             entry.state, entry.has_all_ranks = State.COMPLETE, True
 
     def _judge(self, now: float, entry: Entry, ranks: Ranks) -> None:

@@ -165,7 +165,6 @@ class Supervisor:
         if watcher is not None:
             try:
                 checkpoint = watcher.prepare(
-                    now,
                     earlier + 1,
                     self._ranks(),
                     coordinator.step,
@@ -201,7 +200,7 @@ class Supervisor:
         self.table.wants_pauses = False
         self.table.release()
 
-    def finish(self, now: float, status: int, is_quiet: bool) -> None:
+    def finish(self, status: int, is_quiet: bool) -> None:
         """``is_quiet`` says that the ranks of all other nodes have ended too."""
         coordinator = self.policy.coordinator
         if coordinator is None:
@@ -210,7 +209,7 @@ class Supervisor:
             self._say(line)
         if self._watcher is not None:
             failed = coordinator.has_failed_at_start
-            self._watcher.finish(now, self._ranks(), status, failed, is_quiet)
+            self._watcher.finish(self._ranks(), status, failed, is_quiet)
 
     def close(self) -> None:
         if self._watcher is not None:

@@ -24,6 +24,7 @@ class Watcher:
         self._say = say
         self._has_begun = False
         self._has_folder = False
+        self._looked_at = 0.0
         self._awaits_step = False  # the first one of all ranks, after a resume
         self._copied: listing.Files = {}  # the files of the latest attempt at a copy
 
@@ -80,6 +81,7 @@ class Watcher:
             self._disk.write_journal(journal.encode(self.catalog.journal))
 
     def look(self, now: float, pids: Collection[int], ranks: Callable[[], Ranks]) -> Answer:
+        self._looked_at = now
         writing = self._observe(now, pids, ranks)
         seen = ranks()
         if self.resumed and self._awaits_step and seen.tick > 1 and seen.are_present:
@@ -116,12 +118,12 @@ class Watcher:
         return resume.choose(self.catalog, disk.kept, copy)
 
     def prepare(
-        self, now: float, attempt: int, ranks: Ranks, steps: int, has_failed_at_start: bool
+        self, attempt: int, ranks: Ranks, steps: int, has_failed_at_start: bool
     ) -> str | None:
         """Returns the path from which that attempt resumes. Call it while no rank runs. The other
         arguments describe the end of the previous attempt, which has made so many ``steps``."""
         if self._has_begun:
-            self._note_end(now, ranks, has_failed_at_start)
+            self._note_end(ranks, has_failed_at_start)
         else:
             self._open()
         self._has_begun = True
@@ -141,9 +143,10 @@ class Watcher:
         self.protect(are_present=True)
         return path
 
-    def _note_end(self, now: float, ranks: Ranks, has_failed_at_start: bool) -> None:
+    def _note_end(self, ranks: Ranks, has_failed_at_start: bool) -> None:
         self._disk.wait()
-        self._observe(now, (), lambda: ranks)
+        # The time since the last look does not show that a save has ended by itself.
+        self._observe(self._looked_at + 0.001, (), lambda: ranks)
         if self.resumed in self.catalog.entries and has_failed_at_start:
             resume.on_failed_start(self.catalog, self.resumed)
 
@@ -183,7 +186,9 @@ class Watcher:
                 self._say(f"{entry.path} {why}")
         for other in set(disk.paths()) - catalog.journal.older:
             is_newer = listing.numbers_of(other) > listing.numbers_of(chosen.path)
-            is_alike = listing.kind_of(other) == listing.kind_of(chosen.path) and other != chosen.path
+            is_alike = (
+                listing.kind_of(other) == listing.kind_of(chosen.path) and other != chosen.path
+            )
             if is_alike and (is_newer or not self._names_checkpoint) and not disk.files_of(other):
                 self._set_aside(other, "is empty")
         resume.accept(choice)
@@ -208,15 +213,13 @@ class Watcher:
         self._copied = {}
         disk.discard()  # it shares its files with the original now
 
-    def finish(
-        self, now: float, ranks: Ranks, status: int, has_failed_at_start: bool, is_quiet: bool
-    ) -> None:
+    def finish(self, ranks: Ranks, status: int, has_failed_at_start: bool, is_quiet: bool) -> None:
         """``is_quiet`` says that the ranks of all nodes have ended."""
         catalog, disk = self.catalog, self._disk
         if not self._has_begun:
             return
         try:
-            self._note_end(now, ranks, has_failed_at_start)
+            self._note_end(ranks, has_failed_at_start)
             if not self._has_folder:
                 return
             choice = self._choose()

@@ -49,8 +49,18 @@ class JobFolder:
             content = {
                 "addresses": {str(rank): one for rank, one in (known | addresses).items()},
                 "revoked": revocations.newest(earlier, revoked),
+                "validators": sorted(self.validators()),
             }
             files.write(self._members, content)
+
+    def validators(self) -> set[int]:
+        """The ranks of other hosts' validators that had not left when the founder last ran."""
+        return set(map(int, (files.read(self._members) or {}).get("validators", ())))
+
+    def set_validators(self, ranks: Iterable[int]) -> None:
+        with files.locked(self.path):
+            stored = files.read(self._members) or {"addresses": {}, "revoked": ""}
+            files.write(self._members, stored | {"validators": sorted(ranks)})
 
     def decisions(self) -> tuple[Decision, ...]:
         return tuple(Decision(**one) for one in files.read(self._decisions) or ())

@@ -7,6 +7,8 @@ from unittest import mock
 
 import pytest
 
+from papilio import run
+
 pytestmark = pytest.mark.timeout(120)
 
 SCRIPT = """
@@ -38,6 +40,34 @@ def test_edits_do_not_reach_a_restarted_rank(tmp_path, flags):
     require_first_code(done)
     assert "train.py, losses/target.py changed since the job began" in done.stderr
     assert (tmp_path / "losses/target.py").read_text() == "VALUE = 22\n"
+
+
+RENAMES = """
+import os, pathlib, sys
+pathlib.Path("settings.py").write_text("RATE = 0.001")
+import plain.deep, settings
+from losses import target
+print(target.VALUE, plain.deep.VALUE, settings.RATE)
+if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+    os.rename("losses", "criteria")
+    os.rename("plain/deep.py", "plain/shallow.py")
+    sys.exit(3)
+"""
+
+
+def test_a_restarted_rank_finds_renamed_modules_and_this_runs_generated_ones(
+    tmp_path, monkeypatch, capsys
+):
+    files = {"losses/target.py": "VALUE = 1", "plain/__init__.py": "", "plain/deep.py": "VALUE = 2"}
+    for name, text in (files | {"settings.py": "RATE = 0.5", "train.py": RENAMES}).items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text)
+    monkeypatch.chdir(tmp_path)
+    for name in ("PYTHONDONTWRITEBYTECODE", "PYTHONPYCACHEPREFIX"):
+        monkeypatch.delenv(name, raising=False)
+    status = run.main(["-n1", "--restarts=1", "train.py"])
+    out, err = capsys.readouterr()
+    assert status == 0 and out.splitlines() == ["[rank 0] 1 2 0.001"] * 2, err
 
 
 @pytest.mark.nightly

@@ -41,6 +41,11 @@ def placed(monkeypatch):
         ("-n 4", SRUN | {"MASTER_PORT": "5", "JOB_COMPLETION_INDEX": "1"}, Placement(4, 0)),
         ("--standalone --nproc-per-node 4", SRUN, Placement(4, 0)),
         ("--nproc-per-node 4", BATCH, Placement(4, 0)),
+        (
+            "--nnodes 2:3 --nproc-per-node 4",
+            SRUN,
+            Placement(4, 20077, 3, 2, "gpu07", "slurm-77.0", fewest_nodes=2),
+        ),
         ("--nnodes 1 --rdzv-backend c10d --rdzv-endpoint localhost:0", {}, Placement(1, 0)),
         ("--nproc-per-node 4", SRUN, Placement(4, 20077, 3, 2, "gpu07", "slurm-77.0")),
         ("--nnodes 4 --node-rank 1", BATCH, Placement(1, 20077, 4, 1, "gpu06", "slurm-77.0")),
@@ -137,6 +142,17 @@ def test_assigned_node_ranks_outlive_the_first_node():
         nodes[0].close()
         nodes[2].close()
         assert [join().ranks.start, join().ranks.start] == [0, 2]
+
+
+def test_with_a_range_of_nodes_each_launcher_takes_a_free_node_rank_at_once():
+    placement = Placement(1, reserved_port(), 3, None, run_id="x", fewest_nodes=1)
+    with contextlib.ExitStack() as stack:
+        nodes = [stack.enter_context(Rendezvous(placement)) for _ in range(4)]
+        for node in nodes:
+            node.join(30)
+        assert [node.place for node in nodes] == [0, 1, 2, 3] and nodes[3].is_spare
+        variables = nodes[2].place_variables((0, 2))
+        assert (variables["GROUP_RANK"], variables["WORLD_SIZE"]) == ("1", "2")
 
 
 def test_a_call_to_a_silent_store_ends(monkeypatch):

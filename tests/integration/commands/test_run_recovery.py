@@ -180,17 +180,18 @@ def test_the_same_command_continues_a_job_that_has_run_out_of_restarts():
 
 
 class Nodes(contextlib.ExitStack):
-    """Two launchers with two ranks each."""
+    """Launchers with two ranks each."""
 
-    def __init__(self, *arguments):
+    def __init__(self, *arguments, count="2"):
         super().__init__()
         self.launchers = {}
         self._arguments = arguments
+        self._count = count
         self._port = reserved_port()
 
     def start(self, node):
         place = [
-            "--nnodes=2",
+            f"--nnodes={self._count}",
             "-n2",
             f"--node-rank={node}",
             f"--rdzv-endpoint=127.0.0.1:{self._port}",
@@ -243,3 +244,29 @@ def test_a_node_that_dies_with_its_launcher_returns(victim):
     else:
         assert steps() == [*range(1, 14), *range(11, 41)], nodes.log(0)
         check_weights(ranks=4)
+
+
+def test_with_a_range_of_nodes_the_ranks_restart_on_those_that_remain():
+    with Nodes("--hold=13", "--size=4", count="1:2") as nodes:
+        nodes.start(0)
+        nodes.start(1)
+        wait_until(lambda: 13 in steps(), timeout=120, what="step 13")
+        nodes.launchers[1].terminate()
+        wait_until(lambda: "train on for up to" in nodes.log(0), timeout=120, what="the loss")
+        pathlib.Path("go").touch()
+        assert [nodes.launchers[node].wait(200) for node in (0, 1)] == [0, 143], nodes.log(0)
+    assert "start on 1 of 2 nodes" in nodes.log(0) and steps() == ALL_STEPS, nodes.log(0)
+    check_weights(lacking=27, absent=(2, 3), ranks=4)
+
+
+@pytest.mark.nightly
+def test_with_a_range_of_nodes_a_late_one_joins_at_the_next_checkpoint():
+    with Nodes("--hold=13", "--size=4", count="1:2") as nodes:
+        nodes.start(0)
+        wait_until(lambda: 13 in steps(), timeout=120, what="step 13")
+        nodes.start(1)
+        wait_until(lambda: "node 1 has arrived" in nodes.log(0), timeout=120, what="node 1")
+        pathlib.Path("go").touch()
+        nodes.finish()
+    assert steps() == ALL_STEPS and "(restart" not in nodes.log(0), nodes.log(0)
+    check_weights(lacking=20, absent=(2, 3), ranks=4)

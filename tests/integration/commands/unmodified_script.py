@@ -32,6 +32,7 @@ parser.add_argument("--fault", default="kill", help="what --kill does instead")
 parser.add_argument("--timeout", type=float, default=600)
 parser.add_argument("--every", type=int, default=10)
 parser.add_argument("--steps", type=int, default=40)
+parser.add_argument("--size", type=int, help="the most ranks")
 parser.add_argument("--device", default="cpu")
 parser.add_argument("--backend", default="nccl")
 parser.add_argument("--sharded", action="store_true")
@@ -112,7 +113,7 @@ def backward():
 timeout = datetime.timedelta(seconds=args.timeout)
 init_process_group(args.backend, timeout=timeout)
 rank = dist.get_rank()
-size = dist.get_world_size()
+size = args.size or dist.get_world_size()
 device = torch.device("cuda", int(os.environ["LOCAL_RANK"])) if args.device == "cuda" else "cpu"
 if args.device == "cuda":
     torch.cuda.set_device(device)

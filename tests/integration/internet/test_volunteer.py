@@ -7,6 +7,7 @@ import pytest
 from volunteers import Volunteers, steps, trains_with
 
 from papilio import revoke
+from papilio._membership.invitations import files
 from papilio.doctor.__main__ import main as doctor
 
 pytestmark = pytest.mark.timeout(300)
@@ -71,3 +72,21 @@ def test_a_volunteer_checks_joins_trains_and_is_revoked(tmp_path, capsys, monkey
         job.finish(founder)
     private = [*tmp_path.glob("host[01]/*/owner/*"), *tmp_path.glob("host[01]/*/jobs/*/*")]
     assert {path.stat().st_mode & 0o777 for path in private} == {0o600}
+
+
+@pytest.mark.nightly
+def test_a_founder_that_has_left_validators_behind_starts_alone_only_if_asked(tmp_path):
+    with Volunteers(tmp_path) as job:
+        founder = job.found("--slots", 5)
+        anna = job.admit(1, "anna")
+        trains_with(anna, 0, 1)
+        (members,) = job.home(0).glob("jobs/*/members.json")
+        founder.until(lambda: files.read(members)["validators"] == [1], "a note of the validator")
+        founder.stop()
+        anna.stop()
+        founder = job.found("--slots", 5)
+        founder.says("--wait-for 1 to begin alone")
+        assert not steps(founder)
+        founder.stop()
+        trains_with(founder := job.found("--slots", 5, "--wait-for", 1), 0)
+        founder.until(lambda: not files.read(members)["validators"], "the new run's note")

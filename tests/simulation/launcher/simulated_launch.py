@@ -34,7 +34,7 @@ NODE_TIMEOUT = 3.0
 
 
 class SlowDisk(Disk):
-    """A copy takes a few ticks, and ends with its launcher."""
+    """A copy takes one or two looks, and ends with its launcher."""
 
     def __init__(self, world):
         super().__init__(world.plan.pattern, "job")
@@ -164,7 +164,7 @@ class Node:
         self.sent = collections.deque(maxlen=4)  # its latest messages
         self.ended_at = None
         self.table = StepTable.create(watches_checkpoints=True)
-        self._has_left = False
+        self._has_left = self._is_copy_due = False
         self._disk = SlowDisk(world)
         fewest = 1 if plan.is_elastic else plan.nodes
         limits = Limits(plan.restarts, plan.nproc, plan.nodes, fewest, plan.pattern, last_call=3.0)
@@ -214,16 +214,19 @@ class Node:
 
     def look(self):
         now, supervisor = self.world.now, self.supervisor
-        if self.world.draw.random() < 0.7:
+        if self._disk.is_busy and (self._is_copy_due or self.world.draw.random() < 0.7):
             self._disk.wait()
+        self._is_copy_due = self._disk.is_busy
         for process in [one for one in self.processes if one.status is not None]:
             self.processes.remove(process)
             supervisor.on_exit(now, process.rank, process.status)
-        if self.signalled_at is not None and not self._has_left:
-            if now > self.signalled_at + GRACE or not supervisor.postpones_stop(now, GRACE):
-                self._has_left = True
-                supervisor.leave()
-                self._stop_ranks(-15)
+        is_signalled = self.signalled_at is not None and not self._has_left
+        if is_signalled and (
+            now > self.signalled_at + GRACE or not supervisor.postpones_stop(now, GRACE)
+        ):
+            self._has_left = True
+            supervisor.leave()
+            self._stop_ranks(-15)
         action = supervisor.look(now, self.processes)
         if action is Action.START_ALL:
             self._start_all()
@@ -232,7 +235,7 @@ class Node:
         if not supervisor.policy.has_work:
             status = 143 if self.signalled_at is not None else supervisor.policy.status
             is_quiet = not any(node.processes for node in self.world.nodes)
-            supervisor.finish(now, status, is_quiet)
+            supervisor.finish(status, is_quiet)
             self.end(status)
 
     def end(self, status):

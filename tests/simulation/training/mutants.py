@@ -1,10 +1,6 @@
 """Disables one rule at a time, by replacing a piece of its source."""
 
-import contextlib
-import inspect
 import itertools
-import pkgutil
-import textwrap
 
 import deadly_job
 import drawn_steps
@@ -13,6 +9,7 @@ import simulated_job
 import spoiled_job
 import unfreezing_job
 from mined_plan import Ending, Event, Loss, plan_of
+from mutation import disabled
 
 # The function, the text that is replaced, its replacement, and what the simulation must report.
 MUTANTS = {
@@ -181,28 +178,13 @@ PAY_MUTANTS = {
 }  # fmt: skip
 
 
-@contextlib.contextmanager
-def _disabled(name, old, new):
-    function = pkgutil.resolve_name(f"papilio.{name}")
-    source = textwrap.dedent(inspect.getsource(function))
-    assert source.count(old) == 1, f"{name} has changed"
-    scope = {}
-    exec(source.replace(old, new), function.__globals__, scope)
-    code = function.__code__
-    function.__code__ = scope[function.__name__].__code__
-    try:
-        yield
-    finally:
-        function.__code__ = code
-
-
 def first_failure(rule):
-    with simulated_job.fakes(), _disabled(*MUTANTS[rule][:3]):
+    with simulated_job.fakes(), disabled(*MUTANTS[rule][:3]):
         return simulated_job.simulate(range(2000))[0]
 
 
 def first_failure_of_step(rule):
-    with _disabled(*STEP_MUTANTS[rule][:3]):
+    with disabled(*STEP_MUTANTS[rule][:3]):
         return drawn_steps.simulate(range(40))[0]
 
 
@@ -211,7 +193,7 @@ def spoiled_jobs_with_and_without_skips(seeds):
     without = []
     with simulated_job.fakes():
         for rule in "check", "substitute":
-            with _disabled(*STEP_MUTANTS[rule][:3]):
+            with disabled(*STEP_MUTANTS[rule][:3]):
                 without.append(spoiled_job.simulate(seeds)[0])
         return spoiled_job.simulate(seeds), without
 
@@ -221,7 +203,7 @@ def first_failure_of_pay(rule):
     *change, expected, matters = PAY_MUTANTS[rule]
     seeds = (seed for seed in itertools.count() if matters(plan_of(seed)))
     for seed in itertools.islice(seeds, 30):
-        with _disabled(*change):
+        with disabled(*change):
             failure, _ = mined_job.simulate([seed])
         if failure and expected in failure and not mined_job.simulate([seed])[0]:
             return failure
@@ -231,7 +213,7 @@ def first_failure_of_pay(rule):
 def unfreezings_with_and_without_growth(seeds):
     """Returns the failures of jobs whose norm limit follows an unfreezing, and of the others."""
     with simulated_job.fakes():
-        with _disabled("_job.checks.judge:Judge.follow_unfreezing", "trained > 0", "trained < 0"):
+        with disabled("_job.checks.judge:Judge.follow_unfreezing", "trained > 0", "trained < 0"):
             without = unfreezing_job.simulate(seeds)
         return unfreezing_job.simulate(seeds), without
 
@@ -239,7 +221,7 @@ def unfreezings_with_and_without_growth(seeds):
 def deadly_samples_with_and_without_skips(seeds):
     """Returns the failures of these jobs, and that of the first one if nothing is skipped."""
     with simulated_job.fakes():
-        with _disabled("_diloco.rules.suspects:Suspects.on_attempts", "if attempt:", "if False:"):
+        with disabled("_diloco.rules.suspects:Suspects.on_attempts", "if attempt:", "if False:"):
             without = deadly_job.simulate(seeds[:1])
         return deadly_job.simulate(seeds), without
 
@@ -247,6 +229,6 @@ def deadly_samples_with_and_without_skips(seeds):
 def announced_steps_with_and_without_stalls(seeds):
     """Returns the failures of these jobs, and those if a round waits for an unannounced step."""
     with simulated_job.fakes():
-        with _disabled("_diloco.rounds.rounds:Rounds._round", "handoff.data.is_announcing", "0"):
+        with disabled("_diloco.rounds.rounds:Rounds._round", "handoff.data.is_announcing", "0"):
             without = deadly_job.simulate(seeds)
         return deadly_job.simulate(seeds), without

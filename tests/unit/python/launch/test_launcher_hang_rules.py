@@ -4,7 +4,6 @@ import pytest
 
 from papilio._launch import clock
 from papilio._launch.hang_rules import Others, Sample, Watch
-from papilio._launch.restarts import Restarts
 
 pytestmark = pytest.mark.quick
 
@@ -48,8 +47,3 @@ def test_the_clock_skips_a_suspension(monkeypatch):
     before = clock.now()
     monkeypatch.setattr(clock, "_read_at", clock._read_at - 3600)
     assert clock.now() - before < 10
-
-
-def test_a_rank_that_has_handled_sigterm_restarts_without_a_pause():
-    restarts = Restarts(range(2), 5, whole_job=True)
-    assert [restarts.on_exit(1, 143, 5.0, 0.0).pause for _ in range(5)] == [0] * 5

@@ -7,6 +7,7 @@ import pytest
 import tiers
 
 from papilio._launch.nodes.messages import Condition, decode, encode
+from papilio._launch.nodes.orders import Attempt, Exit, Order, Report, Script
 from papilio._launch.nodes.rules import Places
 
 HOME = ("host0", 1)
@@ -143,14 +144,30 @@ def test_one_node_makes_way_if_a_spare_and_a_complete_node_exist(failing, spares
     assert [host for host, launcher in world.launchers.items() if launcher.should_make_way] == leave
 
 
+def test_reports_and_orders_last_only_as_long_as_their_senders():
+    world = World(3, spares=0)
+    order = world.launchers[0].order = Order(Attempt("first", 1), (0, 1, 2), 3)
+    report = Report(order.attempt, order.places, Script.PLAIN, 5, 0, (1,), {})
+    world.launchers[1].report = report
+    world.run(1)
+    assert world.launchers[0].reports() == {1: report} and world.launchers[2].first_order() == order
+    assert not world.launchers[0].have_others_stopped
+    world.cut_off = {0}
+    world.run(2 * TIMEOUT)
+    assert world.launchers[0].reports() == {1: None} and world.launchers[2].first_order() is None
+
+
 def test_messages_are_checked():
     world = World(3, spares=2)
     world.frozen = {1}
     world.run(10)
+    order = world.launchers[0].order = Order(Attempt("first", 2), (0, 2), 3, checkpoint="out/a")
+    exits = {1: Exit(None, 4)}
+    world.launchers[0].report = Report(order.attempt, (0, 2), Script.PLAIN, 5, 5, (0,), exits)
     message = world.launchers[0].message(20.0)
     assert message.holders and decode(encode(message), 3) == message
     assert decode(encode(message), 1) is None
     fields = json.loads(encode(message))
-    for index in (0, 2, 3, 4, 5, 6, 7, 9, 10):
+    for index in (0, 2, 3, 4, 5, 6, 7, 9, 10, 11, 12):
         for value in (-1, float("nan"), "text", [["a b", 1]]):
             assert decode(json.dumps([*fields[:index], value, *fields[index + 1 :]]), 3) is None

@@ -8,7 +8,7 @@ import torch
 
 from papilio._launch.arguments import parse
 from papilio._launch.recovery import files, flags
-from papilio._launch.recovery.catalog import Content
+from papilio._launch.recovery.listing import Content
 
 pytestmark = pytest.mark.quick
 
@@ -34,10 +34,12 @@ def test_a_file_that_is_cut_anywhere_is_not_whole(name, write, tmp_path):
         assert files.files_of(str(path))[""].content is Content.TRUNCATED, size
 
 
-def test_a_distributed_checkpoint_needs_its_metadata(tmp_path):
+@pytest.mark.parametrize("metadata", [".metadata", "__0.metadata"])
+def test_a_distributed_checkpoint_needs_its_metadata(metadata, tmp_path):
     (tmp_path / "__0_0.distcp").write_bytes(b"data")
     assert files.files_of(str(tmp_path))["__0_0.distcp"].content is Content.TRUNCATED
-    (tmp_path / ".metadata").write_bytes(b"data")
+    (tmp_path / metadata).write_bytes(b"data")
+    os.utime(tmp_path / metadata, (1, 1))  # as after a copy
     assert files.files_of(str(tmp_path))["__0_0.distcp"].content is Content.WHOLE
 
 
@@ -69,6 +71,8 @@ def test_the_arguments_of_resume_may_look_like_flags(value):
         ["--restarts=1", "--checkpoints", "."],
         ["--restarts=1", "--checkpoints", "out/a", "--resume", "'open"],
         ["--restarts=1", "--checkpoints", "out/a", "--checkpoint-wait=nan"],
+        ["--restarts=1", "--checkpoints", "s3://bucket/step_*"],
+        ["--restarts=1", "--checkpoints", "out/step_{step}.pt"],
         ["--backend", "gloo"],
     ],
 )
@@ -83,3 +87,14 @@ def test_another_node_can_name_only_a_match_of_the_pattern():
     for path in ("../out/../step_1", "../out/a/b/step_1", "/etc/passwd", "../out/a/other"):
         assert not flags.matches("../out/*/step_*", path)
     assert not flags.matches(None, "a")
+    assert flags.matches("out/step_*", "out/.papilio-recovery/copy-1a-2b/step_1")
+    assert not flags.matches("out/step_*", "out/.papilio-recovery/copy-1a-2b/../step_1")
+
+
+def test_brackets_may_be_literal_and_links_to_matches_do_not_count(tmp_path):
+    (folder := tmp_path / "lr=[3e-4]").mkdir()
+    (folder / "step_1").touch()
+    (folder / "latest").symlink_to("step_1")
+    assert files.find(f"{folder}/*") == [f"{folder}/step_1"]
+    assert flags.matches(f"{folder}/*", f"{folder}/step_1")
+    assert files.find(f"{folder}/latest") == [f"{folder}/latest"]
