@@ -277,6 +277,8 @@ def follow_advice(plan, status, output, is_stuck, touch=id):
         touch(scores)
     # Only the journal and the times tell a folder that is overwritten in part.
     elif plan.meddling == "copy" and status > 0 and plan.naming == "numbered":
+        if plan.has_known_format and not list(HIDDEN.glob("copy-*")):
+            shutil.rmtree(HIDDEN, ignore_errors=True)
         for file in sorted(pathlib.Path("out").rglob("*")):
             os.utime(file)
             touch(file)

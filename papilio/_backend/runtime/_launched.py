@@ -26,7 +26,7 @@ from papilio._options import Options, log
 
 BACKEND = "PAPILIO_BACKEND"
 _POLL = 0.001  # seconds
-_GONE = {"dead", "left", "unreachable"}
+_GONE = {"dead", "left"}
 
 
 class _StepCounter:
@@ -85,6 +85,8 @@ class _StepCounter:
             gone = {rank for rank, why in report.blamed.items() if why in _GONE}
             if gone or report.late:
                 self._table.set_lacking_step(self._rank, step)
+            for rank in gone:
+                self._table.miss(rank, step)
             # Its launcher may be gone too, so nothing would protect the checkpoints.
             if 0 in gone and self._table.watches_checkpoints:
                 group.say("stops, because rank 0 is lost and all ranks must restart")

@@ -3,7 +3,8 @@
 Each rank has a *tick*, which is twice the number of optimizer steps that it has begun, plus one
 during the next backward pass. It stays readable after the rank's death. The launcher can also make
 rank 0 pause at each tick, until it has looked at the script's checkpoints. Each rank also shows its
-last step whose collectives have lacked a rank.
+last step whose collectives have lacked a rank, and which ranks have gone: a process may take many
+steps to end after it has left its group.
 """
 
 import mmap
@@ -15,11 +16,12 @@ from papilio._backend.runtime._job_size import MAX_RANKS
 VARIABLE = "PAPILIO_STEPS"
 _WATCHES, _SIZE, _PAUSES, _REQUESTS, _ANSWERS, _TICKS = range(6)
 _LACKING = _TICKS + MAX_RANKS
-_BYTES = 8 * (_LACKING + MAX_RANKS)
+_MISSED = _LACKING + MAX_RANKS
+_BYTES = 8 * (_MISSED + MAX_RANKS)
 
 
 class StepTable:
-    """Each cell has one writer while the ranks run."""
+    """Each cell has one writer while the ranks run, except those of ``missed()``."""
 
     def __init__(self, descriptor: int) -> None:
         self.path = f"/proc/{os.getpid()}/fd/{descriptor}"
@@ -57,6 +59,14 @@ class StepTable:
 
     def set_lacking_step(self, rank: int, step: int) -> None:
         self._cells[_LACKING + rank] = step
+
+    def missed(self) -> dict[int, int]:
+        """The ranks that have gone, each with the first step that has lacked it."""
+        steps = self._cells[_MISSED : _MISSED + self.size]
+        return {rank: step for rank, step in enumerate(steps) if step}
+
+    def miss(self, rank: int, step: int) -> None:
+        self._cells[_MISSED + rank] = self._cells[_MISSED + rank] or step
 
     def tick(self, rank: int) -> int:
         return self._cells[_TICKS + rank]

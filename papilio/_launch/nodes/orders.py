@@ -17,7 +17,7 @@ class Script(enum.IntEnum):
 
 
 class Exit(NamedTuple):
-    status: int | None  # negative for a signal, and None if the rank's launcher was lost too
+    status: int | None  # negative for a signal, and None if no launcher has seen it end
     step: int  # the last optimizer step that it began
 
     @property
@@ -38,6 +38,7 @@ class Report(NamedTuple):
     lacking_step: int  # the last one whose collectives lacked a rank, or 0
     running: tuple[int, ...]
     exits: Mapping[int, Exit]  # of the ranks that have ended by themselves
+    missed: Mapping[int, int] = {}  # the first step that has lacked each rank, of any node
     is_leaving: bool = False  # so the others must not count on this node
 
 
@@ -73,7 +74,7 @@ def _places(fields: Any, count: int) -> tuple[int, ...]:
 
 def parse_report(fields: Any, count: int) -> Report:
     """``count`` is the number of places. Raises the errors that ``messages.decode()`` catches."""
-    attempt, places, script, step, lacking_step, running, exits, is_leaving = fields
+    attempt, places, script, step, lacking_step, running, exits, missed, is_leaving = fields
     return Report(
         _attempt(attempt),
         _places(set(places), count),
@@ -85,6 +86,7 @@ def parse_report(fields: Any, count: int) -> Report:
             int(rank): Exit(None if status is None else int(status), int(last_step))
             for rank, (status, last_step) in exits.items()
         },
+        {int(rank): int(first) for rank, first in missed.items()},
         bool(is_leaving),
     )
 

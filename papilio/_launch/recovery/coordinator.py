@@ -205,6 +205,8 @@ class Coordinator:
                 else:
                     one = current[place].exits.get(rank, vanished)
                     exits[rank] = vanished if one.status is None else one
+        for report in current.values():
+            exits |= {r: Exit(None, report.missed[r] - 1) for r in running & report.missed.keys()}
         self.lost = lost_ranks(exits, max(report.lacking_step for report in current.values()))
         return running
 

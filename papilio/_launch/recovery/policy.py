@@ -25,6 +25,7 @@ class Facts(NamedTuple):
     reports: Mapping[int, Report | None] = {}  # on the first node, those of the others
     order: Order | None = None  # on the others; None while the first node is missing
     saves: Saves = Saves()
+    missed: Mapping[int, int] = {}
 
 
 class Action(enum.Enum):
@@ -120,6 +121,7 @@ class Policy:
             self._facts.lacking_step,
             self._running,
             self._exits,
+            self._facts.missed,
             self._has_left,
         )
 

@@ -130,7 +130,9 @@ class Supervisor:
             self._step, self.stepped_at = step, now
         lacking_step = max(map(table.lacking_step, ranks), default=0)
         reports, order = self._nodes.news() if self._nodes else ({}, None)
-        return Facts(step, lacking_step, reports, order, saves)
+        return Facts(
+            step, lacking_step, reports, order, saves, table.missed() if lacking_step else {}
+        )
 
     def look(self, now: float, pids: list[int]) -> Action | None:
         """``pids`` are those of the running ranks. Raises CannotStart."""

@@ -120,6 +120,8 @@ class Process:
         self._steps += 1
         if has_lacked:
             table.set_lacking_step(self.rank, self._steps)
+        for peer in [one for one in self._peers.values() if one.calls < self.calls]:
+            table.miss(peer.rank, self._steps)
         if self._peers[0].calls < self.calls:
             self.end(143)
             yield

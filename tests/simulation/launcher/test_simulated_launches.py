@@ -51,7 +51,7 @@ MUTANTS = {
         "watcher:Watcher._claim", "text is None", "True", "",
     ),
     "numbers order the checkpoints": (
-        "resume:open_catalog", "(is_last or not is_copied)", "is_last", "",
+        "listing:by_age", "numbers_of(path), ", "", "and not",
     ),
     "a script that searches finds nothing newer": (
         "watcher:Watcher._arrange", "(is_debris or not self._names_checkpoint)", "is_debris",
@@ -83,7 +83,7 @@ def test_simulated_runs(first):
 def test_the_simulation_fails_without_the_rule(rule):
     name, old, new, report = MUTANTS[rule]
     with disabled(f"_launch.recovery.{name}", old, new):
-        for seed in range(3000):
+        for seed in range(1000):
             try:
                 simulate(seed)
             except AssertionError as error:

@@ -62,7 +62,14 @@ def test_a_rank_with_status_0_is_lost_only_if_a_later_step_has_lacked_it(lacking
     assert list(coordinator.lost) == lost
 
 
-def test_a_node_reports_only_on_its_own_ranks():
+def test_a_rank_that_has_left_its_group_is_lost_before_its_process_has_ended():
+    coordinator = begun()
+    seen = reports(coordinator, lacking=13)
+    coordinator.look(1.0, seen | {0: seen[0]._replace(missed={2: 11})}, Saves())
+    assert coordinator.lost == {2: Exit(None, 10)} and coordinator.awaits_checkpoint
+
+
+def test_a_node_reports_only_the_exits_of_its_own_ranks():
     coordinator = begun()
     seen = reports(coordinator)
     seen[1] = seen[1]._replace(exits={0: Exit(1, 1), 77: Exit(1, 1)})
