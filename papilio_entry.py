@@ -8,6 +8,7 @@ import importlib
 import importlib.metadata
 import importlib.util
 import os
+import signal
 import sys
 import warnings
 from typing import Any
@@ -80,8 +81,15 @@ def _skip_package_init() -> None:
         sys.modules["papilio"] = importlib.util.module_from_spec(spec)
 
 
+def end_at_sigterm() -> None:
+    """The kernel discards the signals for which process 1 of a container has no handler."""
+    if os.getpid() == 1:
+        signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
+
+
 def command() -> int:
     """``papilio COMMAND …``: the same as ``python -m papilio.run …`` and so on."""
+    end_at_sigterm()
     word = sys.argv[1] if len(sys.argv) > 1 else ""
     if word in ("-h", "--help", "help"):
         print(_usage())

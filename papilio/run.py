@@ -8,6 +8,7 @@ import resource
 import signal
 import sys
 
+import papilio_entry
 from papilio import _native
 from papilio._backend.runtime._status import (
     EXIT_ALL_FAILED,
@@ -52,6 +53,7 @@ def _show_key(owner: bytes) -> int:
 
 
 def main(arguments=None) -> int:
+    papilio_entry.end_at_sigterm()
     options, placement = parse(arguments)
     if options.show_key:
         return _show_key(options.code.owner)

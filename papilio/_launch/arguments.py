@@ -2,14 +2,11 @@
 
 import argparse
 import os
-import re
+import shutil
 import sys
 from collections.abc import Sequence
-from typing import Any
 
-from torch.distributed.run import determine_local_world_size
-
-from papilio._backend.runtime._job_size import MAX_RANKS, WHY_LIMITED
+from papilio._backend.runtime._job_size import MAX_RANKS
 from papilio._backend.runtime._status import (
     EXIT_ALL_FAILED,
     EXIT_CANNOT_START,
@@ -18,7 +15,7 @@ from papilio._backend.runtime._status import (
     Parser,
     exit_statuses,
 )
-from papilio._launch import invited_flags, open_flags
+from papilio._launch import invited_flags, open_flags, torchrun_flags
 from papilio._launch.nodes.rules import NODE_TIMEOUT
 from papilio._launch.placement import Placement, place
 from papilio._launch.recovery import flags as recovery_flags
@@ -27,8 +24,8 @@ GRACE = 30.0  # seconds between the forwarded signal and SIGKILL, as torchrun's
 GRACE_TO_SAVE = 1800.0  # the last validator of a job writes a checkpoint after Ctrl-C
 
 _EPILOG = """\
-Everything after the script belongs to the script. Every rank gets RANK, LOCAL_RANK, WORLD_SIZE,
-LOCAL_WORLD_SIZE, MASTER_ADDR and MASTER_PORT, as under torchrun; stdin is empty. Its output lines
+Everything after the script belongs to the script. Every rank gets torchrun's variables, such as
+RANK, LOCAL_RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT; stdin is empty. Its output lines
 are passed on with "[rank R] " in front. A rank that ends does not stop the others. A rank that is
 restarted (--restarts) comes back into the running job if the script uses attach() or DiLoCo.
 On one node, the store and the ranks listen on loopback only, and the ranks get a random
@@ -44,7 +41,8 @@ several nodes:
   Run one launcher on each node, with the same PAPILIO_SECRET. Any node that is started again with
   the same command rejoins the job. Under srun, --nproc-per-node is the only flag needed. In a
   Kubernetes Indexed Job, the node rank is JOB_COMPLETION_INDEX. The exit status covers the ranks
-  of this node. Flags may be spelled with underscores, as for torchrun.
+  of this node. As for torchrun, its flags may be spelled with underscores, or given as variables
+  such as PET_NNODES.
   A further launcher with --spare-node waits, and takes the place of a node that is dead, was told
   to stop or is out of restarts. A node that finds its place taken becomes a spare.
 
@@ -83,55 +81,6 @@ _STATUSES: dict[int | str, str] = {
     EXIT_CANNOT_START: "the store or a rank could not be started",
     "128 + N": "the launcher was told to stop by signal N",
 }
-
-
-def _process_count(value: str) -> int:
-    try:
-        count = determine_local_world_size(value)
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(f"{error} (expected a number, gpu, cpu or auto)") from None
-    if not 1 <= count <= MAX_RANKS:
-        raise argparse.ArgumentTypeError(f"{count} ranks: {_allowed_ranks(count)}")
-    return count
-
-
-def _allowed_ranks(count: int) -> str:
-    return f"must be between 1 and {MAX_RANKS}" + (f". {WHY_LIMITED}" if count > MAX_RANKS else "")
-
-
-def _join_timeout(value: str) -> float:
-    if not (found := re.fullmatch(r"(?:join_)?timeout=(\d+)", value)):
-        raise argparse.ArgumentTypeError(f"{value!r}: the only setting is timeout=SECONDS")
-    return float(found[1])
-
-
-def _add_node_flags(parser: argparse.ArgumentParser) -> None:
-    group = parser.add_argument_group("torchrun's flags")
-
-    def add(name: str, text: str, **settings: Any) -> None:
-        action = group.add_argument(f"--{name}", help=text, **settings)
-        if "-" in name:
-            settings |= {"dest": action.dest, "help": argparse.SUPPRESS}
-            group.add_argument(f"--{name.replace('-', '_')}", **settings)
-
-    add("nnodes", "number of nodes (default: 1, or that of srun unless -n is given)", metavar="N")
-    add("nproc-per-node", "a number of ranks, gpu, cpu or auto", type=_process_count, metavar="N")
-    add("node-rank", "index of this node; node 0 hosts the store", type=int, metavar="I")
-    add("master-addr", "name or address of node 0", metavar="HOST")
-    add("master-port", "the same as --port", type=int, dest="port")
-    add("rdzv-endpoint", "address and port in one flag", metavar="HOST[:PORT]")
-    add("rdzv-id", "name of the job (default: SLURM's id, or a hash of the command)", metavar="ID")
-    add("rdzv-backend", "c10d assigns node ranks", choices=("static", "c10d"), default="static")
-    add(
-        "rdzv-conf",
-        "how long to wait for node 0 (600)",
-        type=_join_timeout,
-        default=600.0,
-        dest="join_timeout",
-        metavar="timeout=SECONDS",
-    )
-    add("max-restarts", "the same as --restarts", type=int, dest="restarts", metavar="K")
-    add("standalone", "run on this node alone, whatever the scheduler says", action="store_true")
 
 
 def _add_spare_flags(parser: argparse.ArgumentParser) -> None:
@@ -216,7 +165,6 @@ def build_parser() -> argparse.ArgumentParser:
         action="store_true",
         help="if the data differs from the checkpoint's, begin its epoch again with the new data",
     )
-    parser.add_argument("-m", "--module", action="store_true", help="the script is a module name")
     # With nargs="?", argparse would take the script for absent at the first flag.
     parser.add_argument(
         "script", help="training script; a join code brings its own"
@@ -228,7 +176,7 @@ def build_parser() -> argparse.ArgumentParser:
     _add_spare_flags(parser)
     invited_flags.add_run_flags(parser)
     open_flags.add(parser)
-    _add_node_flags(parser)
+    torchrun_flags.add(parser)
     return parser
 
 
@@ -236,21 +184,23 @@ def parse(arguments: Sequence[str] | None) -> tuple[argparse.Namespace, Placemen
     """Exits with EXIT_USAGE for invalid arguments. A job with invitations has no placement."""
     parser = build_parser()
     words = list(sys.argv[1:] if arguments is None else arguments)
-    options = parser.parse_args(recovery_flags.joined(parser, words))
+    words = recovery_flags.joined(parser, torchrun_flags.spelled_out(parser, words))
+    options = parser.parse_args(words)
+    if not (options.start or options.join):
+        variables = torchrun_flags.from_variables(parser, options, os.environ)
+        options = parser.parse_args(words, variables)
     invited = invited_flags.check(parser, options)
     open_flags.check(parser, options)
+    torchrun_flags.check(parser, options)
     if options.script is None and not options.code:
         hint = ", unless --join has a whole join code" if options.join else ""
         parser.error(f"the following arguments are required: script{hint}")
     if options.new_data and options.join:
         parser.error("--new-data cannot go with --join, because the founder decides on the data")
-    counts = {options.nproc, options.nproc_per_node} - {None}
-    if not counts and options.nnodes is None and not options.standalone and not invited:
-        parser.error("-n/--nproc or --nproc-per-node is required")
-    if len(counts) > 1:
+    if len({options.nproc, options.nproc_per_node} - {None}) > 1:
         parser.error("-n contradicts --nproc-per-node; pass one")
     if options.nproc is not None and not 1 <= options.nproc <= MAX_RANKS:
-        parser.error(f"-n {options.nproc}: {_allowed_ranks(options.nproc)}")
+        parser.error(f"-n {options.nproc}: {torchrun_flags.allowed_ranks(options.nproc)}")
     if options.restarts < 0:
         parser.error(f"--restarts {options.restarts}: must not be negative")
     recovery_flags.check(parser, options, invited)
@@ -263,7 +213,9 @@ def parse(arguments: Sequence[str] | None) -> tuple[argparse.Namespace, Placemen
         parser.error(f"--port {options.port}: must be between 0 (any free port) and 65535")
     if not 0 <= (options.grace or 0) <= 1e6:
         parser.error(f"--grace {options.grace:g}: must be between 0 and 1000000 seconds")
-    if not (options.module or options.code) and not os.path.isfile(options.script):
+    if options.no_python and not shutil.which(options.script):
+        parser.error(f"--no-python: {options.script!r} is neither an executable path nor on PATH")
+    if not (options.module or options.code or options.no_python or os.path.isfile(options.script)):
         parser.error(f"script {options.script!r} does not exist")
     try:
         return options, None if invited else place(options, os.environ)

@@ -28,6 +28,7 @@ class Child:
         self.restarts = restarts
         self.watch = watch
         self.pipes: list[Pipe] = []
+        self.error_file: str | None = None  # if the console does not show its stderr
         self.notes: set[Note] = set()
         self.started = clock.now()
         self.ended: float | None = None

@@ -8,6 +8,7 @@ import signal
 import sys
 import time
 import typing
+from collections.abc import Sequence
 
 _PROGRESS_INTERVAL = 5.0  # seconds between two states of a progress bar
 _CHUNK = 1 << 16  # bytes of output read at once
@@ -15,12 +16,34 @@ _LONGEST_LINE = 1 << 20  # bytes; a longer line is passed on in pieces
 
 
 @dataclasses.dataclass
-class Pipe:
-    """One output stream of a rank: whole lines go to ``sink``."""
+class Route:
+    """Where one output stream of a rank goes. It owns its files."""
 
-    rank: int
+    console: typing.TextIO | None
+    prefix: str = ""
+    log: typing.IO[bytes] | None = None  # gets the stream unchanged
+    excerpt: typing.IO[bytes] | None = None  # gets the console's lines that have one of ``texts``
+    texts: Sequence[str] = ()
+
+    def show(self, lines: list[str]) -> None:
+        if self.console:
+            _write(self.console, "".join(f"{self.prefix}{line}\n" for line in lines))
+        if self.excerpt:
+            chosen = (line for line in lines if any(text in line for text in self.texts))
+            _write(self.excerpt, "".join(f"{self.prefix}{line}\n" for line in chosen).encode())
+
+    def close(self) -> None:
+        for file in filter(None, (self.log, self.excerpt)):
+            with contextlib.suppress(OSError):
+                file.close()
+
+
+@dataclasses.dataclass
+class Pipe:
+    """One output stream of a rank."""
+
     file: typing.IO[bytes]
-    sink: typing.TextIO
+    route: Route
     rest: bytes = b""
     next_progress: float = 0.0
 
@@ -30,6 +53,8 @@ class Pipe:
             data = os.read(self.file.fileno(), _CHUNK)
         except BlockingIOError:
             return True
+        if self.route.log:
+            _write(self.route.log, data)
         *lines, self.rest = (self.rest + data).split(b"\n")
         if self.rest and (not data or len(self.rest) > _LONGEST_LINE):
             lines.append(self.rest)
@@ -40,16 +65,12 @@ class Pipe:
             earlier, _, self.rest = self.rest.rpartition(b"\r")
             lines = [state for state in earlier.split(b"\r") if state][-1:]
         if lines:
-            prefix = f"[rank {self.rank}] "
-            text = "".join(
-                prefix + line.decode(errors="replace").rstrip("\r") + "\n" for line in lines
-            )
-            _write(self.sink, text)
+            self.route.show([line.decode(errors="replace").rstrip("\r") for line in lines])
         return bool(data)
 
 
-def _write(sink: typing.TextIO, text: str) -> None:
-    # Training goes on when nobody reads its output any more.
+def _write(sink: typing.IO[typing.Any], text: str | bytes) -> None:
+    # Training goes on when nobody reads its output any more, or when the logs' disk is full.
     with contextlib.suppress(OSError, ValueError):
         sink.write(text)
         sink.flush()

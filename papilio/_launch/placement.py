@@ -25,6 +25,7 @@ class Placement:
     run_id: str = ""
     spare_nodes: int = 0  # their node ranks begin at ``nodes``
     node_timeout: float = NODE_TIMEOUT
+    may_be_first: bool = True  # if the launchers assign the node ranks
 
     @property
     def description(self) -> str:
@@ -69,7 +70,7 @@ def _node_rank(options: argparse.Namespace, nodes: int, env: Mapping[str, str]) 
     if in_step and _integer(env, "SLURM_STEP_NUM_TASKS") not in (None, nodes):
         raise ValueError("srun must start one launcher on each node; pass it --ntasks-per-node=1")
     if options.rdzv_backend == "c10d" and options.rdzv_endpoint:
-        return None  # the endpoint need not be the scheduler's first node
+        return 0 if options.is_host else None  # the endpoint need not be the scheduler's first node
     rank = _integer(env, "SLURM_NODEID" if in_step else "JOB_COMPLETION_INDEX")
     if rank is None:
         raise ValueError(
@@ -81,7 +82,7 @@ def _node_rank(options: argparse.Namespace, nodes: int, env: Mapping[str, str]) 
 
 def _endpoint(options: argparse.Namespace) -> tuple[str | None, int | None]:
     if not options.rdzv_endpoint:
-        return options.master_addr, options.port
+        return options.master_addr and options.master_addr.strip("[]"), options.port
     address, port = parse_rendezvous_endpoint(options.rdzv_endpoint, options.port or 0)
     if options.master_addr not in (None, address) or options.port not in (None, port):
         raise ValueError("--rdzv-endpoint contradicts --master-addr or --master-port; pass one")
@@ -104,7 +105,7 @@ def place(options: argparse.Namespace, environment: Mapping[str, str]) -> Placem
         raise ValueError(f"node rank {rank}: must be between 0 and {started - 1}; check --nnodes")
     address, port = _endpoint(options)
     if nodes == 1:
-        return Placement(nproc, port or 0)
+        return Placement(nproc, port or 0, run_id=options.rdzv_id or "")
 
     in_step = _integer(environment, "SLURM_STEP_NUM_NODES") == started
     hosts = environment.get("SLURM_STEP_NODELIST" if in_step else "SLURM_JOB_NODELIST", "")
@@ -124,6 +125,7 @@ def place(options: argparse.Namespace, environment: Mapping[str, str]) -> Placem
     else:
         run_id = "command-" + digest([options.script, *options.arguments])
     run_id = options.rdzv_id or run_id
+    spares, may_be_first = options.spare_nodes, options.is_host is not False
     return Placement(
-        nproc, port, nodes, rank, address, run_id, options.spare_nodes, options.node_timeout
+        nproc, port, nodes, rank, address, run_id, spares, options.node_timeout, may_be_first
     )

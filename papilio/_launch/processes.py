@@ -10,7 +10,6 @@ import os
 import selectors
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Sequence
 
@@ -19,11 +18,12 @@ from papilio._backend.runtime import _launched, _step_table
 from papilio._backend.runtime._heartbeat import Record
 from papilio._backend.runtime._notes import Inbox
 from papilio._backend.runtime._status import CannotStart
-from papilio._launch import clock
+from papilio._launch import clock, command
 from papilio._launch.child import Child
 from papilio._launch.first_code import FirstCode
 from papilio._launch.hang_rules import Watch
 from papilio._launch.invited import InvitedJob
+from papilio._launch.logs import Logs, show_recorded_error
 from papilio._launch.open_job import FounderJob
 from papilio._launch.output import Pipe, ready
 from papilio._launch.rendezvous import Rendezvous
@@ -49,7 +49,10 @@ class Processes(contextlib.ExitStack):
         self._shared = rendezvous.environment() | {
             "TORCHELASTIC_MAX_RESTARTS": str(options.restarts),
             "PYTHONUNBUFFERED": "1",
+            "ROLE_NAME": options.role,
         }
+        self._shared["ROLE_WORLD_SIZE"] = self._shared["WORLD_SIZE"]
+        self._logs = Logs(options, len(rendezvous.ranks))
         if len(rendezvous.ranks) > 1:  # as under torchrun, so that they do not compete for cores
             self._shared.setdefault("OMP_NUM_THREADS", "1")
         if options.new_data:
@@ -58,7 +61,8 @@ class Processes(contextlib.ExitStack):
             self._shared[_launched.BACKEND] = options.backend
         self._first_code: FirstCode | None = None  # an open job runs its published files
         if options.restarts and not self._is_founder:
-            self._first_code = FirstCode(None if options.module else options.script)
+            is_file = not (options.module or options.no_python)
+            self._first_code = FirstCode(options.script if is_file else None)
             self.callback(self._first_code.close)
         self.inbox = self.enter_context(Inbox())
         self._selector = self.enter_context(selectors.DefaultSelector())
@@ -82,13 +86,12 @@ class Processes(contextlib.ExitStack):
     def _spawn(
         self, variables: dict[str, str], arguments: Sequence[str] = (), spare: bool = False
     ) -> subprocess.Popen:
-        python = [sys.executable, *([SPARE_SCRIPT] if spare else [])]
+        wrapper = [SPARE_SCRIPT] if spare else []
         if (self._is_founder or "PYTHONPATH" in variables) and not spare:
-            python += [SPARE_SCRIPT, "--now"]
-        script = [*(["-m"] if self._options.module else []), self._options.script]
+            wrapper = [SPARE_SCRIPT, "--now"]
         parent = os.getpid()
         return subprocess.Popen(
-            [*python, *script, *self._options.arguments, *arguments],
+            [*command.program(self._options, wrapper), *arguments],
             env=self._shared | variables,
             stdin=subprocess.PIPE if spare else subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -110,7 +113,11 @@ class Processes(contextlib.ExitStack):
         """``generation`` is not 0 on a node that has replaced another. Raises CannotStart."""
         is_restart = rank in self.children or generation
         earlier_code = self._first_code.variables() if self._first_code and is_restart else {}
+        arguments = command.arguments(self._options, variables["LOCAL_RANK"], arguments)
+        environment = self._shared | variables
         try:
+            routes = [self._logs.route(environment, name) for name in ("stdout", "stderr")]
+            variables = variables | self._logs.variables(environment) | {"ROLE_RANK": str(rank)}
             descriptor = self._records[rank] = _native.keys().memfd_create("papilio-heartbeat")
             os.ftruncate(descriptor, ctypes.sizeof(Record))
             record = Record.of(descriptor)
@@ -124,10 +131,11 @@ class Processes(contextlib.ExitStack):
             raise CannotStart(f"rank {rank} cannot be started: {error}") from None
         watch = Watch(rank, self._options.hang_timeout, self._watches_scripts)
         child = self.children[rank] = Child(rank, process, record, restarts, watch)
-        for file, sink in ((process.stdout, sys.stdout), (process.stderr, sys.stderr)):
+        child.error_file = None if routes[1].console else variables.get("TORCHELASTIC_ERROR_FILE")
+        for file, route in zip((process.stdout, process.stderr), routes, strict=True):
             assert file is not None
             os.set_blocking(file.fileno(), False)
-            pipe = Pipe(rank, file, sink)
+            pipe = Pipe(file, route)
             child.pipes.append(pipe)
             self._selector.register(file, selectors.EVENT_READ, pipe)
 
@@ -137,6 +145,7 @@ class Processes(contextlib.ExitStack):
     def _close_pipe(self, pipe: Pipe) -> None:
         self._selector.unregister(pipe.file)
         pipe.file.close()
+        pipe.route.close()
 
     def bury(self, child: Child) -> None:
         child.ended = clock.now()
@@ -151,6 +160,8 @@ class Processes(contextlib.ExitStack):
             while ready(pipe.file) and pipe.read():
                 pass
             self._close_pipe(pipe)
+        if child.error_file:
+            show_recorded_error(child.rank, child.error_file)
 
     def kill_all(self) -> None:
         for child in self.running():

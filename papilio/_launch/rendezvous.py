@@ -138,7 +138,9 @@ class Rendezvous(contextlib.ExitStack):
                     f"node 0 hosts the store, but {placement.address} is not an address of this "
                     "host; unless it leads here, correct --node-rank or --master-addr"
                 )
-        elif placement.node_rank is None and _is_local(placement.address):
+        elif (
+            placement.node_rank is None and placement.may_be_first and _is_local(placement.address)
+        ):
             with contextlib.suppress(CannotStart):  # another launcher on this host was first
                 self._open_store()
         if self._store is None:
@@ -384,6 +386,7 @@ class Rendezvous(contextlib.ExitStack):
         if _is_loopback(placement.address):
             variables |= _local_job.loopback_environment()
         if placement.nodes == 1:
+            variables["TORCHELASTIC_RUN_ID"] = placement.run_id or secrets.token_hex(8)
             return variables | _local_job.secret_environment()
         return variables | {
             "TORCHELASTIC_RUN_ID": placement.run_id,

@@ -1,7 +1,7 @@
 """A process that imports torch in advance, and then runs the script for a rank that has failed.
 
-The launcher writes that rank's environment and further arguments to stdin. The arguments are those
-of ``python``.
+The launcher writes that rank's environment and the script's arguments to stdin. This process's
+own arguments are those of ``python``.
 After the argument ``--now``, it runs the script at once; published_code.py can then replace it.
 Most imports wait until ``sys.path`` is the script's, so that they find the same modules.
 """

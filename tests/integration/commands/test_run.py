@@ -306,7 +306,6 @@ def test_what_a_rank_leaves_running_is_killed(launch, tmp_path):
         (["-n", "2", "no/such/file.py"], "'no/such/file.py' does not exist"),
         (["-n", "2", "--unknown", "x.py"], "--unknown"),
         (["-n", "2"], "script"),
-        (["x.py"], "-n/--nproc"),
     ],
 )
 def test_bad_arguments(arguments, says, capsys):

@@ -21,6 +21,14 @@ pytestmark = pytest.mark.timeout(60)
 
 BATCH = {"SLURM_JOB_ID": "77", "SLURM_JOB_NODELIST": "gpu[06-09]", "SLURM_NODEID": "2"}
 SRUN = BATCH | {"SLURM_STEP_NUM_NODES": "3", "SLURM_STEP_NODELIST": "gpu[07-09]"}
+KUBEFLOW = {
+    "PET_NNODES": "3",
+    "PET_NPROC_PER_NODE": "2",
+    "PET_NODE_RANK": "1",
+    "PET_MASTER_ADDR": "a",
+    "PET_MASTER_PORT": "9",
+    "PET_RDZV_ID": "x",
+}
 
 
 @pytest.fixture
@@ -60,6 +68,22 @@ def placed(monkeypatch):
             {},
             Placement(1, 29400, 3, None, "::1", "x"),
         ),
+        ("", {}, Placement(1, 0)),
+        ("", KUBEFLOW, Placement(2, 9, 3, 1, "a", "x")),
+        ("-n 4", KUBEFLOW, Placement(4, 9, 3, 1, "a", "x")),
+        ("--node-rank 0 --rdzv-endpoint b:7", KUBEFLOW, Placement(2, 7, 3, 0, "b", "x")),
+        ("--nnode=2 --nproc_per 8 --master_a [::1]", KUBEFLOW, Placement(8, 9, 2, 1, "::1", "x")),
+        ("--standalone", KUBEFLOW, Placement(2, 0, run_id="x")),
+        (
+            "--nnodes 2 --rdzv-endpoint a --rdzv-id x --rdzv-conf is_host=1,read_timeout=900",
+            {"PET_RDZV_BACKEND": "c10d"},
+            Placement(1, 29400, 2, 0, "a", "x"),
+        ),
+        (
+            "--nnodes 2 --rdzv-endpoint a --rdzv-id x --rdzv-backend c10d",
+            {"PET_RDZV_CONF": "is_host=false"},
+            Placement(1, 29400, 2, None, "a", "x", may_be_first=False),
+        ),
     ],
 )
 def test_placement(placed, flags, variables, expected):
@@ -87,8 +111,16 @@ def test_host_lists():
         ("--nnodes 2 --node-rank 0 --rdzv-endpoint a:0", {}, "need a fixed port"),
         ("--nnodes 2 --node-rank 0 --rdzv-endpoint a:1 --master-addr b", {}, "contradicts"),
         ("--nnodes 40 -n 8", {}, "exceed 256 ranks"),
-        ("--nnodes 2 --rdzv-backend etcd", {}, "invalid choice"),
-        ("--nnodes 2 --rdzv-conf is_host=1", {}, "the only setting"),
+        ("--nnodes 2 --rdzv-backend etcd", {}, "the first node hosts the store"),
+        ("--nnodes 2 --rdzv-conf timeuot=1", {}, "no such setting"),
+        ("--nnodes 2 --rdzv-conf store_type=file", {}, "need a TCP store"),
+        ("-n 2", {"PET_NODE_RANK": "first"}, "PET_NODE_RANK=first: invalid int"),
+        ("-n 2", {"PET_VIRTUAL_LOCAL_RANK": "1"}, "not supported, because"),
+        ("-n 2", {"TORCHELASTIC_ENABLE_FILE_TIMER": "1"}, "--hang-timeout"),
+        ("--numa-binding node", {}, "not supported, because"),
+        ("--signals-to-handle SIGTERM,SIGXCPU", {}, "SIGXCPU is not supported"),
+        ("--tee both", {}, "must be 0, 1 (stdout)"),
+        ("--no-python", {}, "cannot go with -m"),
         ("--nproc-per-node many", {}, "expected a number, gpu"),
         ("--nproc-per-node 2 -n 3", {}, "contradicts"),
         ("--nproc-per-node 2", SRUN | {"SLURM_STEP_NUM_TASKS": "6"}, "--ntasks-per-node=1"),
