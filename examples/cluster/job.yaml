@@ -63,6 +63,7 @@ spec:
             - --master-addr=train-0.train
             - --rdzv-id=$(JOB_UID)
             - --max-restarts=3
+            - --grace=280  # a little less than terminationGracePeriodSeconds
           args: [train.py]
           env:
             - name: JOB_UID

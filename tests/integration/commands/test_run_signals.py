@@ -81,13 +81,20 @@ def test_a_signal_that_comes_twice_leaves_the_grace_period(launch, monkeypatch):
     assert (status, out) == (128 + signal.SIGTERM, "[rank 0] saved\n")
 
 
-def test_the_batch_script_passes_on_signals_that_reach_only_its_shell(tmp_path):
+# Like the real one after a rank has run out of memory, it hides its task's status.
+SRUN = """while [[ $1 == --* ]]; do shift; done
+(echo $BASHPID >task; exec "$@")
+echo $? >status
+exit 1"""
+
+
+@pytest.mark.parametrize("name", tiers.cases(["SIGTERM", "SIGURG"], ci=["SIGURG"]))
+def test_the_batch_script_passes_on_signals_that_reach_only_its_shell(name, tmp_path):
     """SLURM's proctrack/cgroup signals only the process that srun has started."""
-    srun, script = tmp_path / "srun", tmp_path / "script.py"
-    srun.write_text(
-        f'#!/bin/bash\nwhile [[ $1 == --* ]]; do shift; done\necho $$ >{tmp_path}/task\nexec "$@"\n'
-    )
-    srun.chmod(0o755)
+    script = tmp_path / "script.py"
+    for command, body in {"srun": SRUN, "scontrol": 'echo "$@"'}.items():
+        (tmp_path / command).write_text(f"#!/bin/bash\n{body}\n")
+        (tmp_path / command).chmod(0o755)
     script.write_text(
         f"{HEAD}{SAVES_ON_SIGTERM}signal.signal(signal.SIGUSR1, lambda *_: mark('noticed'))\n"
         "mark('ready'); wait_for(lambda: False)"
@@ -95,7 +102,8 @@ def test_the_batch_script_passes_on_signals_that_reach_only_its_shell(tmp_path):
     path = f"{tmp_path}:{os.path.dirname(sys.executable)}:{os.environ['PATH']}"
     with subprocess.Popen(
         ["bash", f"{REPOSITORY}/examples/cluster/train.sbatch", script],
-        env=os.environ | {"PATH": path, "NPROC_PER_NODE": "1"},
+        env=os.environ | {"PATH": path, "NPROC_PER_NODE": "1", "SLURM_JOB_ID": "7"},
+        cwd=tmp_path,
         stdout=subprocess.PIPE,
         text=True,
     ) as batch:
@@ -103,9 +111,11 @@ def test_the_batch_script_passes_on_signals_that_reach_only_its_shell(tmp_path):
         task = int((tmp_path / "task").read_text())
         os.kill(task, signal.SIGUSR1)
         wait_until((tmp_path / "noticed").exists, 30, "SIGUSR1 at the rank")
-        os.kill(task, signal.SIGTERM)
-        assert batch.communicate(timeout=30)[0] == "[rank 0] saved after SIGTERM\n"
-    assert batch.returncode == 128 + signal.SIGTERM
+        os.kill(task, signal.Signals[name])
+        requeue = "requeue 7\n" if name == "SIGURG" else ""
+        assert batch.communicate(timeout=30)[0] == f"[rank 0] saved after SIGTERM\n{requeue}"
+    assert int((tmp_path / "status").read_text()) == 128 + signal.SIGTERM
+    assert batch.returncode == 1 and not list(tmp_path.glob(".papilio-*"))
 
 
 @pytest.mark.parametrize(("ranks", "threads"), [(1, "None"), (2, "1")])
