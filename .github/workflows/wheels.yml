@@ -28,6 +28,7 @@ jobs:
             echo "::error::The tag is $GITHUB_REF_NAME, but papilio/_version.py says $version"
             exit 1
           fi
+      - run: python tools/pypi_page.py "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" "$GITHUB_SHA"
       - run: pip install build twine
       - run: python -m build --sdist
       - run: twine check --strict dist/*
@@ -58,6 +59,7 @@ jobs:
         with:
           python-version: "3.11"
       - uses: ./.github/actions/toolchain
+      - run: python tools/pypi_page.py "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" "$GITHUB_SHA"
       - run: make ${{ matrix.target }}
       - uses: actions/upload-artifact@v4
         with:
