@@ -88,7 +88,8 @@ IMPURE_WORDS = re.compile(
 LAYERS = [
     "_C", "_keys", "_built", "_environment", "_errors", "_log", "_reports", "_palette", "_native",
     "_version", "_options", "_torch_compat", "_fsdp_compat",
-    "_backend", "_backend.group", "_backend.runtime", "_backend.monitoring",
+    "_backend", "_backend.group", "_backend.runtime", "_backend.saving",
+    "_backend.runtime._launched", "_backend.monitoring",
     "_state",
     "_membership.invitations", "_membership.store", "_membership.links", "_membership.discovery",
     "_membership",
@@ -116,7 +117,7 @@ SIDE_BY_SIDE = {
 # clock, thread, group or tensor.
 PURE_MODULES = {f"papilio.{name}" for name in [
     "_backend.group.layout", "_backend.group.table", "_backend.group.untrusted",
-    "_backend.group.view", "_state.records",
+    "_backend.group.view", "_backend.saving.rules", "_state.records",
     "_membership.store.arrival_rules", "_membership.links.requests",
     "_ledger.rules", "_ledger.bans",
     "_job.transfer.donors", "_job.definition.definition_rules", "_job.data.turns",

@@ -141,6 +141,7 @@ def run_callbacks(options: argparse.Namespace, out: pathlib.Path) -> Tally:
         "-m",
         "pytest",
         f"{FRAMEWORKS}/test_callback_faults.py",
+        f"{FRAMEWORKS}/test_saves_on_demand.py",
     ]
     return run_python(options, pytest, out / "callbacks.xml")
 

@@ -173,7 +173,7 @@ def _add_process_flags(add: Callable[..., None]) -> None:
     add("-m module", "the script is a module name", action="store_true")
     add("no-python", "the script is a program, such as a shell script", action="store_true")
     add("run-path", "the script is a Python file, whatever other flags say", action="store_true")
-    add("role", "the value of ROLE_NAME (default)", default="default", metavar="NAME")
+    add("role", "the value of ROLE_NAME for the ranks", default="default", metavar="NAME")
     add("max-restarts", "the same as --restarts", type=int, dest="restarts", metavar="K")
     add("shutdown-timeout", "the same as --grace", type=float, dest="grace", metavar="SECONDS")
     add("signals-to-handle", type=_signals)

@@ -3,12 +3,12 @@
 import functools
 from collections.abc import Iterator
 from typing import Any
-from unittest import mock
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from papilio._backend.group.group import Group
+from papilio._backend.saving.frameworks import save_last
 from papilio._internet.member import is_invited
 from papilio.integrations import _callback
 from papilio.integrations._callback import AttachingCallback, AveragingCallback, wrap
@@ -81,16 +81,11 @@ def _schedulers_of(trainer: Any) -> list:
 
 
 def _save_at_exit(trainer: Any) -> str | None:
-    """Writes the file from which ``ckpt_path="last"`` resumes."""
     savers = [saver for saver in trainer.checkpoint_callbacks if hasattr(saver, "save_last")]
     if not savers:
         return None
     saver = max(savers, key=lambda saver: bool(saver.save_last))
-    candidates = saver._monitor_candidates(trainer)
-    if saver.save_last == "link":  # writing through the link would replace an earlier checkpoint
-        saver._save_checkpoint(trainer, saver.format_checkpoint_name(candidates))
-    with mock.patch.object(saver, "save_last", saver.save_last or True):
-        saver._save_last_checkpoint(trainer, candidates)
+    save_last(trainer, saver)
     return saver.last_model_path
 
 

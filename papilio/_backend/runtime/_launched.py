@@ -21,6 +21,7 @@ from papilio._backend.group.group import OWN_GROUPS, Group
 from papilio._backend.runtime import _backend_names, _heartbeat, _notes, _step_table, _supervisor
 from papilio._backend.runtime._notes import Note
 from papilio._backend.runtime._step_table import StepTable
+from papilio._backend.saving import frameworks
 from papilio._options import Options, log
 
 BACKEND = "PAPILIO_BACKEND"
@@ -152,6 +153,8 @@ def _on_new_group(given: dict[str, Any]) -> None:
         given["backend"] = torch.distributed.Backend("papilio")
         if not isinstance(given.get("backend_options"), Options):
             given["backend_options"] = None
+    if _environment.text(BACKEND) and is_default:
+        frameworks.install()
     if _environment.text(_step_table.VARIABLE) and (record := _start_heartbeat()):
         timeout = given.get("timeout") or torch.distributed.default_pg_timeout
         record.timeout = max(record.timeout, timeout.total_seconds())

@@ -3,7 +3,7 @@
 # requirements.lock, so that .venv has only what Papilio needs. Run it after tools/setup.sh.
 #
 #   environment.sh              all frameworks
-#   environment.sh callbacks    only those that test_callback_faults.py needs
+#   environment.sh callbacks    only those that the tests of CI need
 #   environment.sh torchtitan   build/torchtitan instead, because torchtitan needs an older datasets
 set -euo pipefail
 cd "$(dirname "$0")/../../.."

@@ -1,0 +1,1 @@
+"""Makes the framework of an unmodified script save after a loss or a SIGTERM."""
