@@ -102,7 +102,7 @@ LAYERS = [
     "_miners.client", "_miners.status",
     "_diloco_api",
     "_internet", "admission", "_internet.open",
-    "_launch.clock", "_launch.nodes",
+    "_launch.clock", "_launch.preemption", "_launch.nodes",
     "_launch.output", "_launch.placement", "_launch.rendezvous", "_launch.recovery", "_launch",
     "_api", "__init__", "integrations._bittensor", "integrations", "bench", "bench.gpus",
     "doctor", "invite", "pardon", "revoke", "run", "scores", "top",
@@ -129,7 +129,7 @@ PURE_MODULES = {f"papilio.{name}" for name in [
     "_internet.founding", "_internet.open.limits",
     "_launch.recovery.catalog", "_launch.recovery.rules", "_launch.hang_rules",
     "_launch.nodes.messages", "_launch.nodes.rules", "_job.upkeep.hang_rules",
-    "_job.checkpoints.write_rules",
+    "_job.checkpoints.write_rules", "_launch.preemption",
 ]}  # fmt: skip
 PURE_IMPORTS = {
     "bisect", "collections", "dataclasses", "enum", "functools", "itertools", "json", "math",

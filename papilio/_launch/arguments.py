@@ -63,8 +63,8 @@ restarts:
 signals:
   SIGINT and SIGTERM are forwarded to all ranks, stopped ones too, and end the restarts. Ranks have
   --grace seconds to save their work; after that, or at a second signal, they are killed.
-  Without --grace, a save that advances is waited for. With --checkpoints, a script that does not
-  handle SIGTERM first trains on to its next checkpoint, if that may come in time.
+  Without --grace, a save that advances is waited for. With --checkpoints, SIGTERM first lets
+  the script train on to its next checkpoint, if that may come in time.
   SIGHUP and SIGQUIT count as SIGTERM, unless they are ignored as under nohup. SIGUSR1 and SIGUSR2
   are forwarded to the ranks that handle them, and stop nothing.
   Under Slurm or Kubernetes, let --grace be a little less than what the scheduler grants. If the

@@ -256,13 +256,13 @@ class Launcher:
                 self._start(child.rank, restarts=child.restarts)
 
     def _leave(self) -> None:
-        """An unmodified script that SIGTERM would simply kill may first reach a checkpoint."""
+        """After SIGTERM, an unmodified script may first reach a checkpoint."""
         stops = self._signals.stops
         supervisor = self._active_supervisor
         self._stopping.begin()
         if supervisor and not self._has_left and stops == [signal.SIGTERM]:
-            saves_itself = any(child.handles_sigterm for child in self._running())
-            if not saves_itself and supervisor.postpones_stop(self._stopping.grace):
+            is_handled = any(child.handles_sigterm for child in self._running())
+            if supervisor.postpones_stop(self._stopping.grace, is_handled):
                 return self._supervise(supervisor)
         if self._supervisor:
             self._supervisor.leave([child.process.pid for child in self._running()])

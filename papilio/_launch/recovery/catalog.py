@@ -139,6 +139,8 @@ class Catalog:
             is_quiet = now - record.changed >= self._quiet_time(path)
             if is_at_rest and is_quiet and step >= record.due and not record.is_confirmed:
                 self._confirm(path, now)
+        if tick > 1 and self._confirmed_at == math.inf:  # the first interval begins
+            self._confirmed_at = now
         self._tick = tick
         self._has_paused |= is_paused
 

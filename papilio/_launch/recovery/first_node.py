@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from papilio._backend.runtime._step_table import StepTable
 from papilio._launch import clock
 from papilio._launch.output import say
+from papilio._launch.preemption import Notice
 from papilio._launch.recovery.rules import (
     Coordinator,
     Limits,
@@ -74,16 +75,15 @@ class FirstNode:
         if coordinator.may_begin:
             self.begin()
 
-    def leave_at_checkpoint(self, grace: float) -> None:
-        """Does nothing if the next one is far away. The margin allows for uneven intervals."""
+    def leave_at_checkpoint(self, notice: Notice) -> None:
+        """Does nothing if the next one is far away."""
         assert self.watcher is not None
         self.watcher.follow_save(())
-        if self.watcher.may_save_within(2 * grace):
-            self.coordinator.leave_at_checkpoint()
-            say(
-                "received SIGTERM, which the script does not handle; its ranks train on until the "
-                f"next checkpoint, for up to {grace:g} s (--grace) or until a second signal"
+        if notice.is_worth_waiting(clock.now() + self.watcher.time_to_next, self.watcher.is_saving):
+            self.coordinator.leave_at_checkpoint(
+                Phase.TERMINATE if notice.is_handled else Phase.KILL
             )
+            say(notice.describe_wait())
 
     def finish(self, status: int, was_stopped: bool) -> None:
         """After a signal, the next start examines what the script has saved on receiving it."""

@@ -111,6 +111,7 @@ class Coordinator:
         self._waiting_since: float | None = None
         self._said = ""
         self._gives_up = False
+        self._leaving_phase = Phase.KILL
         self._checkpoint_lacks_ranks = False
 
     def begin(self, now: float, checkpoint: str | None, saved_step: int) -> None:
@@ -189,14 +190,15 @@ class Coordinator:
         self._say(f"{cause}; start it again from its checkpoint, or accept that with --keep-going")
         self._end(EXIT_SOME_FAILED)
 
-    def leave_at_checkpoint(self) -> None:
+    def leave_at_checkpoint(self, phase: Phase) -> None:
+        self._leaving_phase = phase
         self.order = self.order._replace(is_leaving=True)
 
     def _leave(self, now: float, at_checkpoint: bool) -> None:
         if at_checkpoint:
             self._say("the checkpoint is complete, so the ranks stop")
             self._note_absences(self._step - 1)
-            self._stop(now, Phase.KILL)
+            self._stop(now, self._leaving_phase)
         elif 0 in self.lost:
             self._stop(now, Phase.TERMINATE)
         else:

@@ -11,6 +11,7 @@ from papilio._backend.runtime._status import EXIT_ALL_FAILED, CannotStart
 from papilio._backend.runtime._step_table import StepTable
 from papilio._launch import clock
 from papilio._launch.output import say
+from papilio._launch.preemption import Notice
 from papilio._launch.recovery import flags
 from papilio._launch.recovery.exchange import POLL, Exchange
 from papilio._launch.recovery.first_node import FirstNode
@@ -55,7 +56,7 @@ class Supervisor:
         self._rendezvous = rendezvous
         self._step = 0
         self._stepped_at = clock.now()
-        self._signalled_at: float | None = None
+        self._notice: Notice | None = None
 
     def begin(self, interrupted: Callable[[], object]) -> bool:
         """Returns whether this node's ranks start now. Raises CannotStart."""
@@ -226,17 +227,19 @@ class Supervisor:
         self._first.begin()
         self._enter(self._first.coordinator.order)
 
-    def postpones_stop(self, grace: float) -> bool:
+    def postpones_stop(self, grace: float, is_handled: bool) -> bool:
         """Whether the ranks train on after SIGTERM, because the steps since the last checkpoint
         would be lost. They are not lost if only a node other than the first one stops."""
         if not self._options.checkpoints:
             return False
-        if self._signalled_at is None:
-            self._signalled_at = clock.now()
+        if self._notice is None:
+            self._notice = Notice(clock.now(), grace, is_handled)
             if self._first is not None and self._order.has_trained and not self.is_stopping:
-                self._first.leave_at_checkpoint(grace)
+                self._first.leave_at_checkpoint(self._notice)
+        if self._notice.has_expired(clock.now()) and not self.is_stopping:
+            return False
         order = self._newest_order() or self._order
-        return order.is_leaving or (not self._first and clock.now() - self._signalled_at < _NEWS)
+        return order.is_leaving or (not self._first and clock.now() - self._notice.received < _NEWS)
 
     def leave(self, pids: list[int]) -> None:
         """The launcher was told to stop, so the other nodes must not count on this one."""

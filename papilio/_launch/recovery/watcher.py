@@ -42,8 +42,9 @@ class Watcher:
     def is_saving(self) -> bool:
         return self._catalog.is_saving(time.monotonic())
 
-    def may_save_within(self, seconds: float) -> bool:
-        return self.is_saving or self._catalog.next_expected < time.monotonic() + seconds
+    @property
+    def time_to_next(self) -> float:
+        return self._catalog.next_expected - time.monotonic()
 
     def follow_save(self, pids: Collection[int]) -> None:
         """Keeps ``is_saving`` current while no step ends."""
