@@ -38,6 +38,7 @@ from papilio._backend.runtime import (
     _interrupts,
     _job_size,
     _launched,
+    _like_nccl,
     _nccl_groups,
     _notes,
     _program,
@@ -206,7 +207,8 @@ def _create(dist_options, pg_options):
         _environment.switch("PAPILIO_REJOIN"),
         publish,
         (lambda backend: recorder.add(_Group(backend))) if recorder is not None else None,
-        _host_backend.maker(settings.as_dict()),
+        _host_backend.maker(settings.as_dict(), _like_nccl.options_for(dist_options.group_id)),
+        _like_nccl.is_replaced(dist_options.group_id),
     )
     backend = _member.begin_group(dist_options, settings, create) if invited else create()
     group = _Group(backend)

@@ -137,8 +137,10 @@ def stats(group=None) -> dict:
     - ``lane_detours``: Switches from a stalled unencrypted data connection to another connection.
     - ``payloads_held``, ``payloads_held_too_long``: Payloads kept in the transport's buffer, and
       those copied out after 20 ms.
-    - ``gpu.calls.tcp``, ``.rdma``, ``.direct``, ``.within_host``: All-reduces that ran on the GPUs,
-      by route. ``gpu.batches`` and ``gpu.largest_batch`` tell how many of them overlapped.
+    - ``gpu.calls.tcp``, ``.rdma``, ``.direct``, ``.nccl``, ``.within_host``: Fault-tolerant
+      all-reduces that ran on the GPUs, by route. ``gpu.votes`` counts their votes, and
+      ``gpu.batches`` and ``gpu.largest_batch`` tell how many of them shared one.
+    - ``gpu.forwarded``: Calls that went straight to NCCL.
     - ``gpu.averages``: Launches of the averaging kernel.
     - ``gpu.repeated``, ``.corrupt``: Batches that were given up, and those with a wrong checksum.
     - ``control.frames_by_lane``, ``.frames_by_connection``, ``.frames_dropped``: Control messages

@@ -202,8 +202,11 @@ for _name in (*filter(_OPERATION.match, dir(dist.ProcessGroup)), "barrier", "mon
     setattr(_Placeholder, _name, _Placeholder._refuse)
 
 
-def edit_new_groups(edit: Callable[[dict[str, Any]], Any]) -> None:
-    """``edit`` may change the arguments with which torch creates each group, or return a group."""
+def edit_new_groups(
+    edit: Callable[[dict[str, Any]], Any], finish: Callable[[Any], None] = lambda group: None
+) -> None:
+    """``edit`` may change the arguments with which torch creates each group, or return a group.
+    ``finish`` gets each group of this rank that torch has created."""
     create = dist.distributed_c10d._new_process_group_helper
 
     @functools.wraps(create)
@@ -211,7 +214,10 @@ def edit_new_groups(edit: Callable[[dict[str, Any]], Any]) -> None:
         call = inspect.signature(create).bind(*arguments, **named)
         if (group := edit(call.arguments)) is not None:
             return group, call.arguments["store"]
-        return create(*call.args, **call.kwargs)
+        group, store = create(*call.args, **call.kwargs)
+        if isinstance(group, dist.ProcessGroup):
+            finish(group)
+        return group, store
 
     vars(dist.distributed_c10d)["_new_process_group_helper"] = helper
 

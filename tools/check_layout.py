@@ -31,6 +31,7 @@ TRANSPORT_INTERFACES = {
 VALUES = {"fault/options.hpp", "fault/report.hpp"}
 MEMBERSHIP = {f"fault/membership/{name}.hpp" for name in ("admission", "rules", "stragglers")}
 MEMBERSHIP |= {"fault/host_vote.hpp", "fault/attempt_vote.hpp", "fault/absence.hpp"}
+MEMBERSHIP |= {"fault/vote_order.hpp", "fault/running_vote.hpp", "fault/nccl_route.hpp"}
 ARROWS = {
     "core": {"core"},
     "fault": {"core", "fault"},

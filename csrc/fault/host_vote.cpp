@@ -53,12 +53,6 @@ bool canUseNccl(const Votes& votes, const ContributorSet& local) {
   return ranks.size() > 1 && std::ranges::none_of(ranks, refuses) && !shareAGpu(votes, local);
 }
 
-void VoteSchedule::onVote(bool worth) {
-  constexpr std::uint32_t kMostSkips = 255;
-  skips_ = worth ? 0 : next_;
-  next_ = worth ? 0 : std::min(2 * next_ + 1, kMostSkips);
-}
-
 HostPlan planHostSum(const Votes& votes, const ContributorSet& local) {
   HostPlan plan;
   plan.ranks = local & votersOf(votes);

@@ -27,28 +27,37 @@ struct Instance {
   bool operator==(const Instance&) const = default;
 };
 
+// How far a rank has come with NCCL as the route between the hosts; see NcclRouteTrial.
+enum class NcclRoute : std::uint8_t { unavailable, untried, on_trial, chosen };
+
 // Ballots are sent as they are. Every bit pattern is valid, and there is no padding. A rank that
 // has not voted has a ballot of zeros.
 struct HostBallot {
   std::uint8_t voted = 0;
   std::uint8_t on_device = 0;
-  std::uint8_t ready = 0;  // how many of the next calls this rank can begin now
+  std::uint8_t ready = 0;  // how many of the next calls this rank has begun or can begin now
   std::uint8_t may_start_nccl = 0;
-  std::uint8_t has_nccl = 0;       // the communicator has started
+  std::uint8_t has_nccl = 0;       // the communicator has started, and has not been aborted
   std::uint8_t offers = 0;         // a bit for each route that this rank could connect now
   std::uint8_t lacks_kernels = 0;  // for good
-  std::uint8_t confirms = 0;       // the rank has finished the step before this vote
-  std::uint8_t lost = 0;           // a round has lost a part of this host's sum
-  std::uint8_t nonfinite = 0;      // the result has NaN or Inf
+  // The rank has finished the step before this vote. In a running vote, it counts finished calls.
+  std::uint8_t confirms = 0;
+  std::uint8_t lost = 0;       // a round has lost a part of this host's sum
+  std::uint8_t nonfinite = 0;  // the result has NaN or Inf; in a running vote, a bit for each call
   // The durations of the routes' self-tests, in any common unit; 0 for a route that is unusable.
   std::array<std::uint16_t, kGpuRoutes> route_times{};
   float weight = 0;
   std::uint32_t live = 0;  // a digest of the ranks that this rank regards as live
   std::uint32_t gpu = 0;   // identifies the GPU of the tensor; 0 if this rank must not use NCCL
-  std::uint32_t unused = 0;
+  NcclRoute nccl_route = NcclRoute::unavailable;
+  std::array<std::uint8_t, 3> unused{};
+  // What the self-tests took for a MiB of a tensor, in microseconds; 0 if that is unknown.
+  std::uint32_t nccl_time = 0;
+  std::uint32_t tcp_time = 0;
   Instance communicator{};
   Instance network{};
-  std::array<std::uint16_t, kMaxOpenCalls> calls{};  // digests of the shapes of the ready calls
+  std::array<std::uint32_t, kMaxOpenCalls> calls{};      // digests of the ready calls' shapes
+  std::array<std::uint32_t, kMaxOpenCalls> checksums{};  // of the results in a running vote
   // What the kernels have found; see slices::Totals.
   std::uint64_t balance = 0;
   std::uint64_t result = 0;
@@ -77,19 +86,6 @@ bool isComplete(const Votes& votes);
 bool shareAGpu(const Votes& votes, const ContributorSet& local);
 // Whether the voters among the `local` ranks can use NCCL, now or once it has started.
 bool canUseNccl(const Votes& votes, const ContributorSet& local);
-
-// Decides which large averages begin with a vote. It counts them whatever their device, so ranks
-// with CPU and GPU tensors issue the same collectives. Votes that were not worth it become rarer.
-class VoteSchedule {
- public:
-  bool due() const { return skips_ == 0; }
-  void skip() { --skips_; }
-  void onVote(bool worth);
-
- private:
-  std::uint32_t skips_ = 0;
-  std::uint32_t next_ = 0;  // the skips after the next such vote
-};
 
 struct HostPlan {
   // Except with `sum`, the tensor is staged through host memory.

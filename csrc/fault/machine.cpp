@@ -81,6 +81,9 @@ void Machine::onCall(Time now, Seq seq, Duration timeout) {
   now_ = now;
   newest_ = std::max(newest_, seq);
   ceilings_[seq] = deadlineAfter(now, timeout);
+  for (const auto& [from, said] : std::exchange(early_digests_, {})) {
+    compareDigest(from, said.first, said.second);
+  }
 }
 
 void Machine::enterAllreduce(Time now, Seq seq, const RoundShape& shape, Duration timeout,

@@ -255,6 +255,8 @@ class Machine {
   std::map<Rank, std::string> evidence_;
   std::uint32_t lag_samples_ = 0;
   DigestCheck digest_check_;
+  // Digests that differ from this rank's, from peers that are ahead of it.
+  std::map<Rank, std::pair<Seq, std::uint16_t>> early_digests_;
   ContributorSet equivocated_;  // reducers of whom that was said
   Seq newest_;                  // that the local rank has entered
   Time now_{};

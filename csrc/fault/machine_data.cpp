@@ -136,8 +136,13 @@ void Machine::onAccepted(Time now, Rank from, const DataHeader& header, bool int
   core_.hear(now, from, contribution);
 }
 
-// Said once per reducer: what is wrong with its memory or its program stays wrong.
+// Said once per reducer: what is wrong with its memory or its program stays wrong. The event makes
+// a rank refuse its next call, so it must not come before the call that the peers are in.
 void Machine::compareDigest(Rank from, Seq seq, std::uint16_t digest) {
+  if (seq > newest_) {
+    if (digest_check_.compare(seq, digest)) early_digests_.try_emplace(from, seq, digest);
+    return;
+  }
   const auto found = digest_check_.compare(seq, digest);
   if (!found) return;
   ++counters_.equivocations;

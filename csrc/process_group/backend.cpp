@@ -4,6 +4,7 @@
 #include <torch/csrc/distributed/c10d/TCPStore.hpp>
 
 #include <algorithm>
+#include <ranges>
 #include <set>
 
 #include "process_group/interpreter.hpp"
@@ -77,7 +78,7 @@ c10::intrusive_ptr<BackendPapilio> BackendPapilio::atStore(c10d::Store& store, i
                            settings.transport, settings.encryption};
   });
   auto backend = c10::make_intrusive<BackendPapilio>(std::move(process), rank, size, spec, timeout);
-  if (!deferred) backend->members_.startAt(store, rejoin);
+  deferred ? backend->policy_.keepErrors() : backend->members_.startAt(store, rejoin);
   return backend;
 } catch (const c10::DistNetworkError& error) {
   C10_THROW_ERROR(DistBackendError,
@@ -92,7 +93,12 @@ BackendPapilio::~BackendPapilio() {
     std::lock_guard lock(living_mutex);
     living.erase(this);
   }
-  shutdown();
+  shutdown(settings().group.patience);
+}
+
+void BackendPapilio::setTimeout(Millis timeout) {
+  members_.setTimeout(timeout);
+  if (const auto forwarder = forwarding_.current()) forwarder->setTimeout(timeout);
 }
 
 c10::intrusive_ptr<c10d::Backend::Options> BackendPapilio::getBackendOptions() {
@@ -106,6 +112,7 @@ void BackendPapilio::abort() {
   hooks.start();
   hooks.wait(kHookPatience);
   submitter_.ledger()->setError(c10d::ErrorType::COMM_ERROR);
+  if (const auto forwarder = forwarding_.current()) forwarder->abort();
   members_.abort();
   hooks_abandoned_ = !hooks.wait(kHookLimit);
   if (hooks_abandoned_) {
@@ -136,8 +143,12 @@ void BackendPapilio::waitForPendingWorks() {
                    "does not answer");
 }
 
-void BackendPapilio::shutdown() {
+void BackendPapilio::shutdown() { shutdown(members_.timeout()); }
+
+void BackendPapilio::shutdown(Duration limit) {
   const InterpreterRelease unlocked;
+  // It needs the group to notice a lost rank.
+  if (const auto forwarder = forwarding_.current()) forwarder->shutdown(limit);
   // The store may live in this process, so it ends last. The engine ends with the last group.
   const auto store = members_.forked() ? nullptr : members_.store();
   const auto process = members_.shutdown();
@@ -149,8 +160,30 @@ void BackendPapilio::shutdown() {
 
 void BackendPapilio::shutdownAll() {
   std::lock_guard lock(living_mutex);
-  for (BackendPapilio* backend : living) backend->shutdown();
+  for (BackendPapilio* backend : living) backend->shutdown(backend->settings().group.patience);
   slices::finishBackground(10s);
+}
+
+// DiLoCo's rounds run beside the script, which has not issued them.
+void BackendPapilio::awaitGpuCalls() {
+  std::vector<std::pair<ErrorContext, std::shared_ptr<OpenCalls>>> groups;
+  {
+    std::lock_guard lock(living_mutex);
+    for (BackendPapilio* backend : living) {
+      const GroupMembership& members = backend->members_;
+      if (!members.spec().replaces_nccl || members.forked() || backend->policy_.isReserved())
+        continue;
+      groups.emplace_back(backend->submitter_.contextFor("", backend->ring()),
+                          backend->submitter_.openCalls());
+    }
+  }
+  CallbackThreads::mayBlock();
+  for (const auto& [context, calls] : groups) {
+    TORCH_CHECK_WITH(DistBackendError, calls->awaitAll(),
+                     "papilio: an asynchronous collective of rank ", context.rank.value,
+                     " in group ", context.group,
+                     " has failed, so its result is missing; wait() on its Work raises the cause");
+  }
 }
 
 std::vector<GroupMembership::Snapshot> BackendPapilio::openGroups() {
@@ -193,13 +226,15 @@ void BackendPapilio::withdraw() {
 
 GroupSpec BackendPapilio::specFor(const std::string& name, const Options* opts) const {
   const auto* ours = dynamic_cast<const OptionsPapilio*>(opts);
-  return {name, ours != nullptr ? ours->settings : settings(), members_.spec().listeners};
+  return {name, ours != nullptr ? ours->settings : settings(), members_.spec().listeners,
+          members_.spec().replaces_nccl};
 }
 
 c10::intrusive_ptr<BackendPapilio> BackendPapilio::subgroup(const std::string& name,
                                                             const Rendezvous& met, int rank) {
   GroupSpec spec = specFor(name, nullptr);
   spec.settings.group.min_peers = 1;  // the parent group enforces it
+  spec.replaces_nccl = false;
   auto backend = c10::make_intrusive<BackendPapilio>(
       members_.process(), rank, static_cast<int>(met.records.size()), spec, members_.timeout());
   backend->members_.install(met);
@@ -220,7 +255,20 @@ c10::intrusive_ptr<BackendPapilio> BackendPapilio::derive(const std::string& nam
       c10::make_intrusive<BackendPapilio>(members_.process(), rank, static_cast<int>(ranks.size()),
                                           spec, opts ? opts->timeout : members_.timeout());
   backend->members_.enter(met);
+  if (policy_.keepsErrors()) backend->policy_.keepErrors();
   if (spec.listeners.on_group) spec.listeners.on_group(backend);
+  return backend;
+}
+
+c10::intrusive_ptr<BackendPapilio> BackendPapilio::withOwnOrder() {
+  if (policy_.keepsErrors() || members_.standing() != Standing::member ||
+      members_.active("new_group")->internet)
+    return nullptr;
+  const auto ranks = std::views::iota(0, size_) | std::ranges::to<std::vector>();
+  auto backend = derive(name() + ":cpu", ranks, nullptr);
+  backend->setGroupUid(getGroupUid());
+  backend->setGroupDesc(getGroupDesc());
+  backend->submitter_.shareFirstResults(submitter_);
   return backend;
 }
 
@@ -251,6 +299,7 @@ c10::intrusive_ptr<c10d::Backend> BackendPapilio::shrink(const std::vector<int64
                     "papilio: shrink_group is for the ranks that stay, and rank ", rank_,
                     " is excluded");
   if ((flags & kShrinkAborts) != 0) abort();
+  policy_.keepErrors();
   return derive(name() + ":shrink", ranks, opts);
 }
 
@@ -280,6 +329,7 @@ WorkPtr BackendPapilio::reconfigure(const c10d::ReconfigureOptions& opts) {
   const auto [met, rank] = membersOf(opts, get_reconfigure_handle());
   const auto timeout = members_.effective(opts.timeout.value_or(c10d::kUnsetTimeout));
   submitter_.settleDevice();
+  policy_.keepErrors();
   const auto error = members_.reconfigure(opts.uuid, met, rank, timeout);
   if (!error) {
     submitter_.coalescing().resetNumbers();

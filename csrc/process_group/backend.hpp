@@ -9,6 +9,7 @@
 #include <string>
 
 #include "process_group/collectives/allreduce_dispatcher.hpp"
+#include "process_group/forwarding/forwarding.hpp"
 #include "process_group/torch_compat.hpp"
 #include "process_group/work/work.hpp"
 
@@ -28,7 +29,7 @@ class BackendPapilio final : public compat::Backend {
 
   const std::string getBackendName() const override { return "papilio"; }
   c10::intrusive_ptr<Options> getBackendOptions() override;
-  void setTimeout(Millis timeout) override { members_.setTimeout(timeout); }
+  void setTimeout(Millis timeout) override;
   void setSequenceNumberForGroup() override {}
   // Collectives issued here; a coalesced call or block counts once, messages do not.
   std::uint64_t getSequenceNumberForGroup() override {
@@ -42,6 +43,8 @@ class BackendPapilio final : public compat::Backend {
   void shutdown() override;
   // shutdown() of every group of this process; without the interpreter lock.
   static void shutdownAll();
+  // Waits for the collectives on GPUs in the groups that replace NCCL.
+  static void awaitGpuCalls();
 
   // New groups of members of this one. They need neither the store nor the ranks left out, and they
   // begin at once when a member is dead: it is dead in the new group too. Members list the same
@@ -117,8 +120,10 @@ class BackendPapilio final : public compat::Backend {
                         const c10d::GatherOptions& opts) override;
   // What this thread issues in between is also covered by the Work that endCoalescing() returns. A
   // block that was never ended (torch does not end one whose body threw) is forgotten.
-  void startCoalescing() override { submitter_.coalescing().startBlock(); }
+  void startCoalescing() override;
   WorkPtr endCoalescing() override;
+  // batch_isend_irecv() then uses a block, without which NCCL's messages could block each other.
+  bool supportsCoalescing() const override { return members_.spec().replaces_nccl; }
 
   WorkPtr send(Tensors& tensors, int to, int tag) override;
   WorkPtr recv(Tensors& tensors, int from, int tag) override;
@@ -141,6 +146,9 @@ class BackendPapilio final : public compat::Backend {
   // A new group of some members, which starts like a view. `rank` is this rank's place in it.
   c10::intrusive_ptr<BackendPapilio> subgroup(const std::string& name, const Rendezvous& met,
                                               int rank);
+  // Another group of the same ranks, whose calls have their own order. A restarted rank has only
+  // this one, and recalls the first results of both. Null if the members may change at any time.
+  c10::intrusive_ptr<BackendPapilio> withOwnOrder();
   // Point to point, for what a new member is told; `channel` 0, 1, … keeps streams apart.
   WorkPtr sendState(const at::Tensor& tensor, int to, int channel);
   WorkPtr recvState(const at::Tensor& tensor, int from, int channel);
@@ -156,10 +164,13 @@ class BackendPapilio final : public compat::Backend {
   Ring ring() const {
     return {static_cast<std::uint32_t>(rank_), static_cast<std::uint32_t>(size_)};
   }
+  // NCCL gets that long for the forwarded calls that have not ended.
+  void shutdown(Duration limit);
   WorkPtr exchange(Issue issue, bool sends, std::optional<int> peer, int tag);
-  // `numel`: of each input, 0 if they differ.
-  WorkPtr reduceScatter(Issue issue, const at::Tensor& output, std::uint64_t numel,
-                        const std::vector<Buffer>& inputs, const c10d::ReduceOp& op);
+  WorkPtr reduceScatter(Issue issue, const at::Tensor& output, const RoundShape& shape,
+                        const std::vector<Buffer>& inputs);
+  std::optional<WorkPtr> forwardMessage(const char* op, const Tensors& tensors, int peer,
+                                        bool sends);
   // `part(i)` issues the i-th part, which has the i-th input.
   WorkPtr together(c10d::OpType type, const char* title, const Tensors& inputs, Tensors outputs,
                    const std::function<WorkPtr(std::size_t)>& part);
@@ -167,6 +178,7 @@ class BackendPapilio final : public compat::Backend {
   GroupMembership members_;
   FaultPolicy policy_{*this, members_};
   Submitter submitter_{members_, policy_};
+  Forwarding forwarding_{*this, members_, policy_, submitter_};
   AllreduceDispatcher allreduce_{members_, policy_, submitter_};
   std::atomic<bool> hooks_abandoned_{false};  // shutdown() need not wait for them again
   std::atomic<std::uint32_t> monitored_barriers_{0};

@@ -1,6 +1,7 @@
 // Several collectives at once: coalesced calls and coalescing blocks.
 #include "process_group/backend.hpp"
 #include "process_group/collectives/tensors.hpp"
+#include "process_group/work/work_in_streams.hpp"
 #include "process_group/work/work_together.hpp"
 
 namespace papilio::pg {
@@ -36,6 +37,19 @@ WorkPtr BackendPapilio::allreduce_coalesced(Tensors& tensors,
     requireUsable(tensor, "all_reduce_coalesced");
     requireApart(tensor);
     operationOf(opts.reduceOp, dtypeOf(tensor));
+  }
+  if (tensors[0].is_cuda()) {
+    const auto launch = [&](c10d::Backend& nccl, Tensors& out, Tensors&) {
+      return nccl.allreduce_coalesced(out, opts);
+    };
+    if (auto work =
+            forwarding_.collective({"all_reduce",
+                                    reductionOf(OpKind::allreduce, tensors[0], opts.reduceOp),
+                                    opts,
+                                    tensors,
+                                    {}},
+                                   launch))
+      return *work;
   }
   return together(c10d::OpType::ALLREDUCE_COALESCED, "papilio:all_reduce", tensors, tensors,
                   [&](std::size_t i) {
@@ -76,6 +90,14 @@ WorkPtr BackendPapilio::all_gather_single_coalesced(Tensors& outputs, Tensors& i
     requireWhole(outputs[i], inputs[i], size_, "all_gather_single_coalesced");
     requireApart(outputs[i]);
   }
+  if (inputs[0].is_cuda()) {
+    const auto launch = [&](c10d::Backend& nccl, Tensors& out, Tensors& in) {
+      return compat::allGatherSingleCoalesced(nccl, out, in, opts);
+    };
+    if (auto work = forwarding_.collective(
+            {"all_gather", shapeFor(OpKind::allgather, inputs[0]), opts, outputs, inputs}, launch))
+      return *work;
+  }
   return together(c10d::OpType::COALESCED, "papilio:all_gather", inputs, outputs,
                   [&](std::size_t i) { return all_gather_single(outputs[i], inputs[i], opts); });
 }
@@ -88,13 +110,33 @@ WorkPtr BackendPapilio::reduce_scatter_single_coalesced(Tensors& outputs, Tensor
     requireApart(outputs[i]);
     operationOf(opts.reduceOp, dtypeOf(inputs[i]));
   }
+  if (inputs[0].is_cuda()) {
+    const auto launch = [&](c10d::Backend& nccl, Tensors& out, Tensors& in) {
+      return compat::reduceScatterSingleCoalesced(nccl, out, in, opts);
+    };
+    if (auto work = forwarding_.collective(
+            {"reduce_scatter", reductionOf(OpKind::reduce_scatter, outputs[0], opts.reduceOp), opts,
+             outputs, inputs},
+            launch))
+      return *work;
+  }
   return together(
       c10d::OpType::COALESCED, "papilio:reduce_scatter", inputs, outputs,
       [&](std::size_t i) { return reduce_scatter_single(outputs[i], inputs[i], opts); });
 }
 
+void BackendPapilio::startCoalescing() {
+  submitter_.coalescing().startBlock();
+  forwarding_.startBlock();
+}
+
 WorkPtr BackendPapilio::endCoalescing() {
   auto parts = submitter_.coalescing().endBlock();
+  if (auto forwarded = forwarding_.endBlock(); !forwarded.empty()) {
+    parts.append_range(forwarded);
+    if (parts.size() == 1) return parts.front();
+    return c10::make_intrusive<WorkInStreams>(rank_, std::move(parts), Tensors{});
+  }
   Tensors outputs;
   for (const auto& part : parts) outputs = joined(std::move(outputs), part->result());
   return c10::make_intrusive<WorkTogether>(

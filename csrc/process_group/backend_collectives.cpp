@@ -11,6 +11,18 @@ WorkPtr BackendPapilio::allreduce(Tensors& tensors, const c10d::AllreduceOptions
   const at::Tensor& tensor = single(tensors, "all_reduce");
   if (tensor.defined() && tensor.layout() == at::kSparse) return allreduce_sparse(tensors, opts);
   requireUsable(tensor, "all_reduce");
+  if (tensor.is_cuda()) {
+    const auto launch = [&](c10d::Backend& nccl, Tensors& out, Tensors&) {
+      return nccl.allreduce(out, opts);
+    };
+    if (auto work = forwarding_.collective({"all_reduce",
+                                            reductionOf(OpKind::allreduce, tensor, opts.reduceOp),
+                                            opts,
+                                            tensors,
+                                            {}},
+                                           launch))
+      return *work;
+  }
   return allreduce_.run(tensor, opts);
 }
 
@@ -23,6 +35,13 @@ WorkPtr BackendPapilio::broadcast(Tensors& tensors, const c10d::BroadcastOptions
   requireUsable(tensor, "broadcast");
   RoundShape shape = shapeFor(OpKind::broadcast, tensor);
   shape.root = static_cast<std::uint32_t>(requireRoot(opts.rootRank, size_, "broadcast"));
+  if (tensor.is_cuda()) {
+    const auto launch = [&](c10d::Backend& nccl, Tensors& out, Tensors&) {
+      return nccl.broadcast(out, opts);
+    };
+    if (auto work = forwarding_.collective({"broadcast", shape, opts, tensors, {}}, launch))
+      return *work;
+  }
   Issue issue{"broadcast", c10d::OpType::BROADCAST, opts, tensors, tensors, {}};
   const Buffer buffer = bufferOf(issue.staged.inOut(tensor));
   return submitter_.submit(
@@ -38,6 +57,14 @@ WorkPtr BackendPapilio::allgather(std::vector<Tensors>& outputs, Tensors& inputs
                     outputs.size());
   RoundShape shape = shapeFor(OpKind::allgather, input);
   shape.numel = requireUneven(outputs[0], ring(), input, "all_gather output");
+  if (input.is_cuda()) {
+    const auto launch = [&](c10d::Backend& nccl, Tensors& out, Tensors& in) {
+      std::vector<Tensors> lists{out};
+      return nccl.allgather(lists, in, opts);
+    };
+    if (auto work = forwarding_.collective({"all_gather", shape, opts, outputs[0], inputs}, launch))
+      return *work;
+  }
   Issue issue{"all_gather", c10d::OpType::ALLGATHER, opts, outputs[0], inputs, {}};
   const Buffer mine = bufferOf(issue.staged.in(input));
   const auto all = buffersOf(issue.staged.out(outputs[0]));
@@ -49,8 +76,15 @@ WorkPtr BackendPapilio::allgather(std::vector<Tensors>& outputs, Tensors& inputs
 WorkPtr BackendPapilio::all_gather_single(at::Tensor& output, at::Tensor& input,
                                           const c10d::AllgatherOptions& opts) {
   requireWhole(output, input, size_, "all_gather");
-  Issue issue{"all_gather", c10d::OpType::_ALLGATHER_BASE, opts, {output}, {input}, {}};
   const RoundShape shape = shapeFor(OpKind::allgather, input);
+  if (input.is_cuda()) {
+    const auto launch = [&](c10d::Backend& nccl, Tensors& out, Tensors& in) {
+      return compat::allGatherSingle(nccl, out[0], in[0], opts);
+    };
+    if (auto work = forwarding_.collective({"all_gather", shape, opts, {output}, {input}}, launch))
+      return *work;
+  }
+  Issue issue{"all_gather", c10d::OpType::_ALLGATHER_BASE, opts, {output}, {input}, {}};
   const Buffer mine = bufferOf(issue.staged.in(input));
   const auto all = partsOf(issue.staged.out(output), size_);
   return submitter_.submit(
@@ -71,6 +105,14 @@ WorkPtr BackendPapilio::gather(std::vector<Tensors>& outputs, Tensors& inputs,
     requireList(list, static_cast<std::size_t>(size_), input, "gather output");
   } else {
     TORCH_CHECK_VALUE(outputs.empty(), "papilio: gather takes outputs at the root only");
+  }
+  if (input.is_cuda()) {
+    const auto launch = [&](c10d::Backend& nccl, Tensors& out, Tensors& in) {
+      std::vector<Tensors> lists(outputs.size(), out);
+      return nccl.gather(lists, in, opts);
+    };
+    if (auto work = forwarding_.collective({"gather", shape, opts, list, inputs}, launch))
+      return *work;
   }
   Issue issue{"gather", c10d::OpType::GATHER, opts, list, inputs, {}};
   const Buffer mine = bufferOf(issue.staged.in(input));
@@ -110,6 +152,14 @@ WorkPtr BackendPapilio::scatter(Tensors& outputs, std::vector<Tensors>& inputs,
   } else {
     TORCH_CHECK_VALUE(inputs.empty(), "papilio: scatter takes inputs at the root only");
   }
+  if (output.is_cuda()) {
+    const auto launch = [&](c10d::Backend& nccl, Tensors& out, Tensors& in) {
+      std::vector<Tensors> lists(inputs.size(), in);
+      return nccl.scatter(out, lists, opts);
+    };
+    if (auto work = forwarding_.collective({"scatter", shape, opts, outputs, list}, launch))
+      return *work;
+  }
   Issue issue{"scatter", c10d::OpType::SCATTER, opts, outputs, list, {}};
   policy_.scattered().note(shape.kind);
   issue.exact = true;
@@ -122,11 +172,15 @@ WorkPtr BackendPapilio::scatter(Tensors& outputs, std::vector<Tensors>& inputs,
 WorkPtr BackendPapilio::reduce(Tensors& tensors, const c10d::ReduceOptions& opts) {
   const at::Tensor& tensor = single(tensors, "reduce");
   requireUsable(tensor, "reduce");
-  RoundShape shape = shapeFor(OpKind::reduce, tensor);
+  RoundShape shape = reductionOf(OpKind::reduce, tensor, opts.reduceOp);
   shape.root = static_cast<std::uint32_t>(requireRoot(opts.rootRank, size_, "reduce"));
-  const auto operation = operationOf(opts.reduceOp, shape.dtype);
-  shape.op = operation.op;
-  shape.premul = operation.premul;
+  if (tensor.is_cuda()) {
+    const auto launch = [&](c10d::Backend& nccl, Tensors& out, Tensors&) {
+      return nccl.reduce(out, opts);
+    };
+    if (auto work = forwarding_.collective({"reduce", shape, opts, tensors, {}}, launch))
+      return *work;
+  }
   Issue issue{"reduce", c10d::OpType::REDUCE, opts, tensors, tensors, {}};
   const bool root = rank_ == static_cast<int>(shape.root);  // elsewhere the tensor does not change
   const Buffer buffer = bufferOf(root ? issue.staged.inOut(tensor) : issue.staged.in(tensor));
@@ -141,14 +195,9 @@ WorkPtr BackendPapilio::reduce(Tensors& tensors, const c10d::ReduceOptions& opts
                            [=](Ring ring) { return strictReduce(ring, shape, buffer); });
 }
 
-WorkPtr BackendPapilio::reduceScatter(Issue issue, const at::Tensor& output, std::uint64_t numel,
-                                      const std::vector<Buffer>& inputs, const c10d::ReduceOp& op) {
-  RoundShape shape = shapeFor(OpKind::reduce_scatter, output);
+WorkPtr BackendPapilio::reduceScatter(Issue issue, const at::Tensor& output,
+                                      const RoundShape& shape, const std::vector<Buffer>& inputs) {
   policy_.shardingSeen().note(shape, static_cast<std::uint32_t>(size_));
-  shape.numel = numel;
-  const auto operation = operationOf(op, shape.dtype);
-  shape.op = operation.op;
-  shape.premul = operation.premul;
   const Buffer mine = bufferOf(issue.staged.out(output));
   return submitter_.submit(
       std::move(issue), [=](Ring ring) { return strictReduceScatter(ring, shape, mine, inputs); });
@@ -160,19 +209,37 @@ WorkPtr BackendPapilio::reduce_scatter(Tensors& outputs, std::vector<Tensors>& i
   requireUsable(output, "reduce_scatter output");
   TORCH_CHECK_VALUE(inputs.size() == 1, "papilio: reduce_scatter takes one input list, got ",
                     inputs.size());
-  const auto numel = requireUneven(inputs[0], ring(), output, "reduce_scatter input");
+  RoundShape shape = reductionOf(OpKind::reduce_scatter, output, opts.reduceOp);
+  shape.numel = requireUneven(inputs[0], ring(), output, "reduce_scatter input");
+  if (output.is_cuda()) {
+    const auto launch = [&](c10d::Backend& nccl, Tensors& out, Tensors& in) {
+      std::vector<Tensors> lists{in};
+      return nccl.reduce_scatter(out, lists, opts);
+    };
+    if (auto work =
+            forwarding_.collective({"reduce_scatter", shape, opts, outputs, inputs[0]}, launch))
+      return *work;
+  }
   Issue issue{"reduce_scatter", c10d::OpType::REDUCE_SCATTER, opts, outputs, inputs[0], {}};
   const auto theirs = buffersOf(issue.staged.in(inputs[0]));
-  return reduceScatter(std::move(issue), output, numel, theirs, opts.reduceOp);
+  return reduceScatter(std::move(issue), output, shape, theirs);
 }
 
 WorkPtr BackendPapilio::reduce_scatter_single(at::Tensor& output, at::Tensor& input,
                                               const c10d::ReduceScatterOptions& opts) {
   requireWhole(input, output, size_, "reduce_scatter");
+  const RoundShape shape = reductionOf(OpKind::reduce_scatter, output, opts.reduceOp);
+  if (output.is_cuda()) {
+    const auto launch = [&](c10d::Backend& nccl, Tensors& out, Tensors& in) {
+      return compat::reduceScatterSingle(nccl, out[0], in[0], opts);
+    };
+    if (auto work =
+            forwarding_.collective({"reduce_scatter", shape, opts, {output}, {input}}, launch))
+      return *work;
+  }
   Issue issue{"reduce_scatter", c10d::OpType::_REDUCE_SCATTER_BASE, opts, {output}, {input}, {}};
   const auto theirs = partsOf(issue.staged.in(input), size_);
-  const auto numel = static_cast<std::uint64_t>(output.numel());
-  return reduceScatter(std::move(issue), output, numel, theirs, opts.reduceOp);
+  return reduceScatter(std::move(issue), output, shape, theirs);
 }
 
 WorkPtr BackendPapilio::alltoall(Tensors& outputs, Tensors& inputs,
@@ -188,6 +255,13 @@ WorkPtr BackendPapilio::alltoall(Tensors& outputs, Tensors& inputs,
   }
   RoundShape shape = shapeFor(OpKind::alltoall, inputs[0]);
   shape.numel = 0;  // may differ between pairs; each block's size is checked on arrival
+  if (inputs[0].is_cuda()) {
+    const auto launch = [&](c10d::Backend& nccl, Tensors& out, Tensors& in) {
+      return nccl.alltoall(out, in, opts);
+    };
+    if (auto work = forwarding_.collective({"all_to_all", shape, opts, outputs, inputs}, launch))
+      return *work;
+  }
   Issue issue{"all_to_all", c10d::OpType::ALLTOALL, opts, outputs, inputs, {}};
   const auto to = buffersOf(issue.staged.out(outputs));
   const auto from = buffersOf(issue.staged.in(inputs));
@@ -206,6 +280,13 @@ WorkPtr BackendPapilio::all_to_all_single(at::Tensor& output, at::Tensor& input,
                    " differs from input dtype ", input.scalar_type());
   RoundShape shape = shapeFor(OpKind::alltoall, input);
   shape.numel = 0;
+  if (input.is_cuda()) {
+    const auto launch = [&](c10d::Backend& nccl, Tensors& out, Tensors& in) {
+      return compat::allToAllSingle(nccl, out[0], in[0], out_splits, in_splits, opts);
+    };
+    if (auto work = forwarding_.collective({"all_to_all", shape, opts, {output}, {input}}, launch))
+      return *work;
+  }
   Issue issue{"all_to_all", c10d::OpType::ALLTOALL_BASE, opts, {output}, {input}, {}};
   const auto to = splitRows(issue.staged.out(output), out_splits, size_, "output");
   const auto from = splitRows(issue.staged.in(input), in_splits, size_, "input");
@@ -271,12 +352,22 @@ WorkPtr BackendPapilio::recvState(const at::Tensor& tensor, int from, int channe
       from, kStateTags - channel);
 }
 
+std::optional<WorkPtr> BackendPapilio::forwardMessage(const char* op, const Tensors& tensors,
+                                                      int peer, bool sends) {
+  const at::Tensor& tensor = single(tensors, op);
+  requireUsable(tensor, op);
+  if (!tensor.is_cuda() || requireRoot(peer, size_, op) == rank_) return {};
+  return forwarding_.message(op, tensor, peer, sends);
+}
+
 WorkPtr BackendPapilio::send(Tensors& tensors, int to, int tag) {
+  if (auto work = forwardMessage("send", tensors, to, true)) return *work;
   return exchange({"send", c10d::OpType::SEND, c10d::kUnsetTimeout, {}, tensors, {}}, true, to,
                   usersTag(tag, "send"));
 }
 
 WorkPtr BackendPapilio::recv(Tensors& tensors, int from, int tag) {
+  if (auto work = forwardMessage("recv", tensors, from, false)) return *work;
   return exchange({"recv", c10d::OpType::RECV, c10d::kUnsetTimeout, tensors, tensors, {}}, false,
                   from, usersTag(tag, "recv"));
 }

@@ -45,21 +45,48 @@ bool isCapturing(const Guard& guard, const c10::Stream& stream) {
   }
 }
 
-template <class Backend>
-auto reduceScatterSingle(Backend& backend, at::Tensor& out, at::Tensor& in) {
-  if constexpr (requires { backend.reduce_scatter_single(out, in); }) {
-    return backend.reduce_scatter_single(out, in);
+template <class Backend, class... Arguments>
+auto reduceScatterSingle(Backend& backend, Arguments&... arguments) {
+  if constexpr (requires { backend.reduce_scatter_single(arguments...); }) {
+    return backend.reduce_scatter_single(arguments...);
   } else {
-    return backend._reduce_scatter_base(out, in);
+    return backend._reduce_scatter_base(arguments...);
   }
 }
 
-template <class Backend>
-auto allGatherSingle(Backend& backend, at::Tensor& out, at::Tensor& in) {
-  if constexpr (requires { backend.all_gather_single(out, in); }) {
-    return backend.all_gather_single(out, in);
+template <class Backend, class... Arguments>
+auto allGatherSingle(Backend& backend, Arguments&... arguments) {
+  if constexpr (requires { backend.all_gather_single(arguments...); }) {
+    return backend.all_gather_single(arguments...);
   } else {
-    return backend._allgather_base(out, in);
+    return backend._allgather_base(arguments...);
+  }
+}
+
+template <class Backend, class... Arguments>
+auto allToAllSingle(Backend& backend, Arguments&... arguments) {
+  if constexpr (requires { backend.all_to_all_single(arguments...); }) {
+    return backend.all_to_all_single(arguments...);
+  } else {
+    return backend.alltoall_base(arguments...);
+  }
+}
+
+template <class Backend, class... Arguments>
+auto reduceScatterSingleCoalesced(Backend& backend, Arguments&... arguments) {
+  if constexpr (requires { backend.reduce_scatter_single_coalesced(arguments...); }) {
+    return backend.reduce_scatter_single_coalesced(arguments...);
+  } else {
+    return backend.reduce_scatter_tensor_coalesced(arguments...);
+  }
+}
+
+template <class Backend, class... Arguments>
+auto allGatherSingleCoalesced(Backend& backend, Arguments&... arguments) {
+  if constexpr (requires { backend.all_gather_single_coalesced(arguments...); }) {
+    return backend.all_gather_single_coalesced(arguments...);
+  } else {
+    return backend.allgather_into_tensor_coalesced(arguments...);
   }
 }
 

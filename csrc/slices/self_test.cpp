@@ -137,13 +137,17 @@ float patternAt(std::uint64_t position, std::uint32_t turn) {
   return static_cast<float>((position + 77 * turn) % 1021 + 1);
 }
 
-// A float32 tensor of which only this rank's slice has memory. Every node has the weight 1, and the
-// result is their sum.
-Tensor tensorWith(const Plan& plan, const Workbench& bench, std::uint64_t slice_bytes) {
+std::uint64_t bytesWith(const Plan& plan, std::uint64_t slice_bytes) {
   std::uint64_t smallest_node = kMaxRanks;
   for (const fault::Node& node : plan.nodes())
     smallest_node = std::min<std::uint64_t>(smallest_node, node.ranks.count());
-  const std::uint64_t numel = smallest_node * slice_bytes / sizeof(float);
+  return smallest_node * slice_bytes;
+}
+
+// A float32 tensor of which only this rank's slice has memory. Every node has the weight 1, and the
+// result is their sum.
+Tensor tensorWith(const Plan& plan, const Workbench& bench, std::uint64_t slice_bytes) {
+  const std::uint64_t numel = bytesWith(plan, slice_bytes) / sizeof(float);
   std::byte* origin = reinterpret_cast<std::byte*>(  // NOLINT(performance-no-int-to-ptr)
       reinterpret_cast<std::uintptr_t>(bench.device->data) -
       plan.usedSlice(numel).start * sizeof(float));
@@ -229,6 +233,8 @@ Duration testRoute(const Plan& plan, Device& device, Route& route, bool measures
   averagePattern(unweighted, bench, means, kTestBytes, 2, interrupt);
   return timeExchanges(unweighted, bench, means, interrupt);
 }
+
+std::uint64_t timedBytes(const Plan& plan) { return bytesWith(plan, kTestBytes); }
 
 void testLoopback(Device& device, AddressedRoute& sender, AddressedRoute& receiver,
                   const Interrupt& interrupt) {

@@ -14,6 +14,8 @@ void testKernels(Device& device);
 // slab. Returns the time of a large average if it `measures`, and otherwise zero.
 Duration testRoute(const Plan& plan, Device& device, Route& route, bool measures,
                    const Interrupt& interrupt);
+// The size of the tensor of that average.
+std::uint64_t timedBytes(const Plan& plan);
 
 // Sends a pattern between two unconnected routes of this process, which are those of ranks 0 and 1.
 void testLoopback(Device& device, AddressedRoute& sender, AddressedRoute& receiver,

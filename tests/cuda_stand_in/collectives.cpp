@@ -13,8 +13,8 @@ namespace {
 constexpr std::size_t kSlotBytes = Communicator::kSlotBytes;
 
 template <class T>
-void fold(const Communicator& communicator, Op op, std::size_t offset, std::byte* out,
-          std::size_t bytes) {
+void fold(const Communicator& communicator, Op op, double factor, std::size_t offset,
+          std::byte* out, std::size_t bytes) {
   T* result = reinterpret_cast<T*>(out);
   const std::size_t count = bytes / sizeof(T);
   std::memcpy(out, communicator.slot(0) + offset, bytes);
@@ -31,6 +31,7 @@ void fold(const Communicator& communicator, Op op, std::size_t offset, std::byte
   for (std::size_t i = 0; op == Op::average && i < count; ++i) {
     result[i] /= static_cast<T>(communicator.size());
   }
+  for (std::size_t i = 0; factor != 1 && i < count; ++i) result[i] *= static_cast<T>(factor);
   if (count > 1 && environmentHas("STAND_IN_WRONG", "nccl")) result[count / 2] += T{1};
 }
 
@@ -39,10 +40,27 @@ std::size_t shareOfSlot(const Communicator& communicator) {
   return kSlotBytes / communicator.size() / 64 * 64;
 }
 
+// torch uses each such operation at once, so the last factor is enough.
+thread_local double last_factor = 1;
+constexpr Op kPremultiplied{100};
+
 }  // namespace
 
+Op Reduction::premultiplied(const void* factor, Type type) {
+  if (type == Type::half) last_factor = *static_cast<const _Float16*>(factor);
+  if (type == Type::bfloat) last_factor = *static_cast<const __bf16*>(factor);
+  if (type == Type::float32) last_factor = *static_cast<const float*>(factor);
+  if (type == Type::float64) last_factor = *static_cast<const double*>(factor);
+  return kPremultiplied;
+}
+
 Reduction::Reduction(Type type, Op op) : op_(op) {
-  if (op > Op::average) return;
+  if (op == kPremultiplied) {
+    op_ = Op::sum;
+    factor_ = last_factor;
+  }
+  if (op_ > Op::average) return;
+  if (type == Type::int8) fold_ = &fold<std::int8_t>;
   if (type == Type::uint8) fold_ = &fold<std::uint8_t>;
   if (type == Type::int32) fold_ = &fold<std::int32_t>;
   if (type == Type::int64) fold_ = &fold<std::int64_t>;
@@ -104,6 +122,21 @@ void broadcast(Communicator& communicator, int root, const std::byte* from, std:
     if (communicator.rank() == root) std::memcpy(communicator.outgoing(), from + offset, piece);
     if (!communicator.publish()) return;
     std::memcpy(to + offset, communicator.slot(root), piece);
+  }
+}
+
+void allToAll(Communicator& communicator, const std::byte* from, std::byte* to, std::size_t each) {
+  const std::size_t share = shareOfSlot(communicator);
+  for (std::size_t offset = 0; offset < each; offset += share) {
+    const std::size_t piece = std::min(share, each - offset);
+    for (int rank = 0; rank < communicator.size(); ++rank) {
+      std::memcpy(communicator.outgoing() + rank * piece, from + rank * each + offset, piece);
+    }
+    if (!communicator.publish()) return;
+    for (int rank = 0; rank < communicator.size(); ++rank) {
+      std::memcpy(to + rank * each + offset, communicator.slot(rank) + communicator.rank() * piece,
+                  piece);
+    }
   }
 }
 

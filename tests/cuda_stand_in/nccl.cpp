@@ -44,7 +44,8 @@ Result usedAfterAbort(const char* call) {
 int identityOfGpu(int rank) {
   if (stand_in::environmentHas("NCCL_MULTI_RANK_GPU_ENABLE", "1")) return rank;
   const char* host = std::getenv("NCCL_HOSTID");
-  const std::size_t hash = std::hash<std::string_view>()(host != nullptr ? host : "");
+  const auto emulated_host = std::filesystem::read_symlink("/proc/self/ns/pid").string();
+  const std::size_t hash = std::hash<std::string>()(emulated_host + (host != nullptr ? host : ""));
   return static_cast<int>(hash % (1 << 26)) * stand_in::kDevices +
          stand_in::visibleDevices().at(stand_in::currentDevice());
 }
@@ -247,6 +248,39 @@ Result ncclBcast(std::byte* data, size_t count, Type type, int root, Communicato
   return ncclBroadcast(data, data, count, type, root, communicator, stream);
 }
 
+Result ncclAlltoAll(const std::byte* from, std::byte* to, size_t count, Type type,
+                    Communicator* communicator, cudaStream_t stream) {
+  const std::size_t each = count * widthOf(type);
+  const Output output{reachable(to), each * communicator->size(), type};
+  countRing(*communicator, output.bytes, 1);
+  return launch("all_to_all", output, communicator, stream, [=, input = reachable(from)] {
+    allToAll(*communicator, input, output.data, each);
+  });
+}
+
+Result ncclReduce(const std::byte* from, std::byte* to, size_t count, Type type, Op op, int root,
+                  Communicator* communicator, cudaStream_t stream) {
+  const Reduction reduction(type, op);
+  if (!reduction.isImplemented()) return missingInNccl("this reduction");
+  const std::size_t bytes = count * widthOf(type);
+  const Output output =
+      communicator->rank() == root ? Output{reachable(to), bytes, type} : Output{};
+  return launch("reduce", output, communicator, stream, [=, input = reachable(from)] {
+    std::vector<std::byte> unused(bytes - output.bytes);
+    allReduce(*communicator, reduction, input, unused.empty() ? output.data : unused.data(), bytes);
+  });
+}
+
+Result ncclRedOpCreatePreMulSum(Op* op, void* factor, Type type, int is_on_host) {
+  if (is_on_host == 0) return missingInNccl("a factor on the device");
+  *op = Reduction::premultiplied(factor, type);
+  return kSuccess;
+}
+
+Result ncclRedOpDestroy() { return kSuccess; }
+
+[[gnu::alias("ncclAlltoAll")]] decltype(ncclAlltoAll) ncclAlltoAllConfig;
+[[gnu::alias("ncclReduce")]] decltype(ncclReduce) ncclReduceConfig;
 [[gnu::alias("ncclAllReduce")]] decltype(ncclAllReduce) ncclAllReduceConfig;
 [[gnu::alias("ncclReduceScatter")]] decltype(ncclReduceScatter) ncclReduceScatterConfig;
 [[gnu::alias("ncclAllGather")]] decltype(ncclAllGather) ncclAllGatherConfig;
@@ -263,6 +297,7 @@ Result ncclGroupEnd() { return endGroup(); }
 
 Result ncclSend(const std::byte* data, size_t count, Type type, int peer,
                 Communicator* communicator, cudaStream_t stream) {
+  machine().count("nccl_bytes", static_cast<std::int64_t>(count * widthOf(type)));
   return launch("send", {}, communicator, stream, [=, input = reachable(data)] {
     communicator->send(peer, input, count * widthOf(type));
   });
@@ -278,15 +313,10 @@ Result ncclRecv(std::byte* data, size_t count, Type type, int peer, Communicator
 // The real library would take these with a communicator of the stand-in.
 #define STAND_IN_MISSING_IN_NCCL(name) \
   Result name() { return missingInNccl(#name); }
-STAND_IN_MISSING_IN_NCCL(ncclAlltoAll)
-STAND_IN_MISSING_IN_NCCL(ncclAlltoAllConfig)
 STAND_IN_MISSING_IN_NCCL(ncclCommMemStats)
 STAND_IN_MISSING_IN_NCCL(ncclCommShrink)
 STAND_IN_MISSING_IN_NCCL(ncclCommSplit)
 STAND_IN_MISSING_IN_NCCL(ncclGather)
 STAND_IN_MISSING_IN_NCCL(ncclGatherConfig)
-STAND_IN_MISSING_IN_NCCL(ncclRedOpCreatePreMulSum)
-STAND_IN_MISSING_IN_NCCL(ncclReduce)
-STAND_IN_MISSING_IN_NCCL(ncclReduceConfig)
 
 }  // extern "C"

@@ -28,7 +28,7 @@ struct Config {
 };
 
 inline std::size_t widthOf(Type type) {
-  constexpr std::size_t kWidths[] = {1, 1, 4, 4, 8, 8, 2, 4, 8, 2};
+  constexpr std::size_t kWidths[] = {1, 1, 4, 4, 8, 8, 2, 4, 8, 2, 1, 1};
   return kWidths[static_cast<int>(type)];
 }
 

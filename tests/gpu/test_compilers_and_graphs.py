@@ -35,3 +35,7 @@ def test_cuda_graphs_inside_ddp(ranks, name):
 
 def test_a_captured_collective_is_refused(ranks):
     assert all("CUDA graph" in error for error in ranks.apply(gpu_features.captured_collective))
+
+
+def test_a_forwarded_collective_can_be_captured(ranks):
+    ranks.apply(gpu_features.replayed_reduce_scatter)

@@ -10,6 +10,7 @@ import functools
 import pathlib
 import sys
 
+import gpu_costs_beside_nccl as beside_nccl
 import gpu_costs_rows as rows
 import paths  # noqa: F401
 from gpu_costs_buckets import Shape
@@ -144,7 +145,7 @@ def pinned_memory():
 
 
 MEASUREMENTS = [one_host, *[two_hosts][: len(HOST_COUNTS) - 1], synchronizations, diloco]
-MEASUREMENTS += [launches, pinned_memory]
+MEASUREMENTS += [launches, pinned_memory, beside_nccl.sharded_steps, beside_nccl.ddp_steps]
 
 
 def parse_arguments():
@@ -169,7 +170,7 @@ def parse_arguments():
 def main():
     arguments = parse_arguments()
     has_hosts = len(HOST_COUNTS) > 1
-    measurements = list(MEASUREMENTS)
+    measurements = [*MEASUREMENTS, beside_nccl.calls]
     if has_hosts:
         shape = Shape(arguments.hosts, arguments.gpus)
         measurements += [

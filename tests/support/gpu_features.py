@@ -139,3 +139,15 @@ def captured_collective():
     dist.all_reduce(x)
     assert x.unique().tolist() == [dist.get_world_size()]
     return message
+
+
+def replayed_reduce_scatter():
+    size = dist.get_world_size()
+    whole, part = torch.ones(size << 16, device="cuda"), torch.zeros(1 << 16, device="cuda")
+    dist.reduce_scatter_tensor(part, whole)  # starts NCCL
+    with torch.cuda.graph(graph := torch.cuda.CUDAGraph()):
+        dist.reduce_scatter_tensor(part, whole)
+    for value in (2, 3):
+        whole.fill_(value)
+        graph.replay()
+        assert part.unique().tolist() == [value * size]

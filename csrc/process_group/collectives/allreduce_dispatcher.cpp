@@ -4,6 +4,7 @@
 #include "process_group/collectives/agreed_requests.hpp"
 #include "process_group/collectives/tensors.hpp"
 #include "process_group/device/gpu_averager.hpp"
+#include "process_group/forwarding/forwarder.hpp"
 #include "process_group/work/work_done.hpp"
 
 namespace papilio::pg {
@@ -19,10 +20,7 @@ bool runsOnGpus(Algorithm algorithm) {
 WorkPtr AllreduceDispatcher::run(const at::Tensor& tensor, const c10d::AllreduceOptions& opts,
                                  Codec codec, const std::shared_ptr<engine::Clipping>& clipping) {
   policy_.requireUnreserved("all_reduce");
-  RoundShape shape = shapeFor(OpKind::allreduce, tensor);
-  const auto operation = operationOf(opts.reduceOp, shape.dtype);
-  shape.op = operation.op;
-  shape.premul = operation.premul;
+  RoundShape shape = reductionOf(OpKind::allreduce, tensor, opts.reduceOp);
   shape.strict = !policy_.agrees(shape) && !policy_.tolerant(shape);
   if (codec != Codec::raw && policy_.tolerant(shape)) shape.codec = codec;
   shape.clipped = clipping && policy_.tolerant(shape);
@@ -108,7 +106,8 @@ WorkPtr AllreduceDispatcher::submitSum(Issue issue, const RoundShape& shape, Alg
   }
   if (runsOnGpus(algorithm)) {
     request.algorithm = selectAllreduce(shape, false, active.topology).algorithm;
-    issue.gpu_call = GpuAverager::issue(active.averager, tensor, shape);
+    issue.gpu_call = GpuAverager::prepare(active.averager, tensor, shape,
+                                          Forwarder::isUsedByOthers(active.forwarder.get()));
   }
   return submitter_.submit(std::move(issue), request);
 }

@@ -4,6 +4,7 @@
 #include <torch/csrc/python_headers.h>
 
 #include "core/kinds.hpp"
+#include "process_group/collectives/first_results.hpp"
 #include "process_group/collectives/tensors.hpp"
 
 namespace papilio::pg {
@@ -36,6 +37,14 @@ RoundShape shapeFor(OpKind kind, const at::Tensor& tensor) {
   shape.dtype = dtypeOf(tensor);
   shape.numel = static_cast<std::uint64_t>(tensor.numel());
   if (modeOverride() == ModeOverride::internal) shape.fingerprint = kInternalFingerprint;
+  return shape;
+}
+
+RoundShape reductionOf(OpKind kind, const at::Tensor& tensor, const c10d::ReduceOp& op) {
+  RoundShape shape = shapeFor(kind, tensor);
+  const Operation operation = operationOf(op, shape.dtype);
+  shape.op = operation.op;
+  shape.premul = operation.premul;
   return shape;
 }
 
@@ -86,6 +95,33 @@ bool FaultPolicy::isSharded() const {
   const bool replicas =
       holds_replicas_ || modeOverride() >= ModeOverride::tolerant || mode_ == fault::Mode::bounded;
   return !replicas && (inFunctionalCollective() || describesSharding(backend_.getGroupDesc()));
+}
+
+bool FaultPolicy::mayEndProcess() const {
+  return modeOverride() == ModeOverride::none && mode_ == fault::Mode::consistent &&
+         !holds_replicas_ && !keeps_errors_ && members_.standing() == Standing::member;
+}
+
+// The phase of the program may differ between the ranks, so it must not decide. A large gather
+// raises in every phase, unless a job discards the step instead.
+bool FaultPolicy::cannotSurviveLoss(const RoundShape& shape) {
+  if (!mayEndProcess()) return false;
+  const Settings& settings = members_.spec().settings;
+  const auto size = static_cast<std::uint32_t>(backend_.getSize());
+  const bool moves_parts = sharding_seen_.note(shape, size);
+  if (shape.kind == OpKind::reduce_scatter || shape.kind == OpKind::alltoall) return true;
+  if (isSharded()) {
+    noteOwnShard();
+    return shape.kind != OpKind::allreduce || settings.group.codec == Codec::raw;
+  }
+  if (ExemptCalls::active()) return false;
+  if (moves_parts) return true;
+  const bool is_large = shape.numel * elementSize(shape.dtype) * size > FirstResults::kMostBytes;
+  if (shape.kind != OpKind::allgather || !is_large || trains_alone_ ||
+      settings.substitute == "warn")
+    return false;
+  if (programState().trains) noteOwnShard();
+  return true;
 }
 
 }  // namespace papilio::pg

@@ -23,6 +23,7 @@ ModeOverride modeOverride();
 ModeOverride exchangeModeOverride(ModeOverride mode);
 
 RoundShape shapeFor(OpKind kind, const at::Tensor& tensor);
+RoundShape reductionOf(OpKind kind, const at::Tensor& tensor, const c10d::ReduceOp& op);
 
 class FaultPolicy {
  public:
@@ -42,6 +43,7 @@ class FaultPolicy {
 
   // Only this thread may issue collectives, until a call with 0.
   void reserveFor(pthread_t thread) { reserved_for_ = thread; }
+  bool isReserved() const { return reserved_for_ != 0; }
   void requireUnreserved(const char* op) const;
   // Only a job can make replicas equal again after they have got different averages.
   void requireEqualReplicas(const ActiveGroup& active, const char* op) const;
@@ -50,6 +52,13 @@ class FaultPolicy {
   bool isSharded() const;  // this call
   bool tolerant(const RoundShape& shape) const;
   bool agrees(const RoundShape& shape) const;  // all get the same, whoever fails
+  // The script handles the errors of a lost rank, as one that reconfigures does.
+  void keepErrors() { keeps_errors_ = true; }
+  bool keepsErrors() const { return keeps_errors_; }
+  // Whether the loss of a rank in this call may end the process, in place of an error.
+  bool mayEndProcess() const;
+  // Whether that holds, and the call fails without any one rank. All ranks give the same answer.
+  bool cannotSurviveLoss(const RoundShape& shape);
   // Whether the job can finish if this rank never returns.
   bool expendable() const { return !one_ends_all_ && !hasOwnShard(); }
 
@@ -63,6 +72,7 @@ class FaultPolicy {
   const fault::Mode mode_;
   const bool one_ends_all_ = allStartAnew();  // by its exception
   std::atomic<bool> trains_alone_{false};
+  std::atomic<bool> keeps_errors_{false};
   std::atomic<bool> counts_alone_{false};
   std::atomic<bool> holds_replicas_{false};
   std::atomic<pthread_t> reserved_for_{0};

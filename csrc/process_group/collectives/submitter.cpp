@@ -2,6 +2,7 @@
 
 #include "process_group/collectives/agreed_requests.hpp"
 #include "process_group/device/gpu_averager.hpp"
+#include "process_group/forwarding/forwarder.hpp"
 #include "process_group/work/work.hpp"
 
 namespace papilio::pg {
@@ -32,7 +33,7 @@ engine::DoneFn orAlone(const Request& request, engine::DoneFn done,
   };
 }
 
-std::optional<engine::Completion> averageOnGpus(const GpuAverager::Turn& turn) {
+std::optional<engine::Completion> averageOnGpus(const GpuTurn& turn) {
   Ballots& ballots = turn.ballots;
   try {
     auto ended = turn.call->averager->run(turn);
@@ -64,8 +65,10 @@ WorkPtr Submitter::submitAny(Issue issue, bool message, Make make, Fits fits) {
   if (!queue && (issue.staged.device() || issue.gpu_call)) queue = openDeviceQueue(message);
   std::shared_ptr<DeviceOp> on_device;
   if (const auto device = issue.staged.device()) {
+    if (active->forwarder && !message) active->forwarder->precedeCurrentStream();
     on_device = std::make_shared<DeviceOp>(std::exchange(issue.staged, {}),
                                            members_.process()->watchdog(), watch(*device));
+    if (!message) open_calls_->enter(*on_device);
   }
   issue.staged.copyIn();
   const bool internal = modeOverride() == ModeOverride::internal;
@@ -95,13 +98,10 @@ WorkPtr Submitter::submitAny(Issue issue, bool message, Make make, Fits fits) {
                 make = std::move(make), first_entry, first_results = first_results_,
                 attempt = issue.tried != nullptr ? &issue.tried->sum : nullptr,
                 gpu_call = issue.gpu_call, queue = queue.get(), ring = active->ring, queued,
-                writes = (on_device || issue.gpu_call) && !message ? writes_ : nullptr,
                 awaited = issue.call.awaited && !queued] {
     if (on_device) {
-      const auto aborted = [&] { return group->aborted(); };
-      TORCH_CHECK(
-          on_device->awaitInputs(aborted) && (!writes || writes->follow(*on_device, aborted)),
-          "the group was aborted or destroyed");
+      TORCH_CHECK(on_device->awaitInputs([&] { return group->aborted(); }),
+                  "the group was aborted or destroyed");
       if (!gpu_call) on_device->copyIn();
     }
     auto request = make();
@@ -114,7 +114,7 @@ WorkPtr Submitter::submitAny(Issue issue, bool message, Make make, Fits fits) {
       if (gpu_call) {
         Ballots ballots(*group, {Rank{ring.rank}, ring.size, request.shape, timeout, expendable,
                                  [&](Seq vote) { work->onIssued(group, vote, false); }});
-        ended = averageOnGpus({gpu_call, request, ballots, group, *queue, *writes});
+        ended = averageOnGpus({gpu_call, request, ballots, group, *queue});
         if (on_device && !ended) on_device->copyIn();
         timeout = ballots.remaining();
       }
@@ -131,6 +131,8 @@ WorkPtr Submitter::submitAny(Issue issue, bool message, Make make, Fits fits) {
     work->onIssued(group, seq, awaited);
   };
   if (queued) {
+    const std::lock_guard in_order(issuing_);
+    if (issue.gpu_call) issue.gpu_call->averager->issue(issue.gpu_call);
     queue->add(
         [start = std::move(start), work, callbacks] {
           try {
@@ -235,6 +237,18 @@ WorkPtr Submitter::ended(const char* op, Millis timeout, const fault::RoundError
   return work;
 }
 
+// The slices launch NCCL from a thread, so they must have ended too.
+void Submitter::beforeForwarding(const char* op, const RoundShape& shape, const Tensors& outputs,
+                                 const Tensors& inputs) {
+  policy_.scattered().note(shape.kind);
+  if (first_results_->wanted()) first_results_->claim(op, {});
+  if (const auto queue = deviceQueue(false)) {
+    CallbackThreads::mayBlock();
+    settle(*queue);
+    open_calls_->awaitPredecessors(outputs, inputs);
+  }
+}
+
 std::shared_ptr<DeviceQueue> Submitter::deviceQueue(bool messages) const {
   std::lock_guard lock(queue_mutex_);
   return device_queues_[messages];
@@ -262,12 +276,16 @@ Duration Submitter::watch(c10::Device device) const {
   return limit;
 }
 
-void Submitter::settleDevice() {
+void Submitter::settle(DeviceQueue& queue) const {
   const auto limit = members_.timeout() + WorkLedger::kMargin;
+  TORCH_CHECK_WITH(DistBackendError, queue.drain(limit), "papilio: group ", members_.spec().name,
+                   ": the device has not finished earlier collectives, ", limit.count(),
+                   " ms after all of them should have ended");
+}
+
+void Submitter::settleDevice() {
   for (const auto& queue : {deviceQueue(false), deviceQueue(true)}) {
-    TORCH_CHECK_WITH(DistBackendError, !queue || queue->drain(limit), "papilio: group ",
-                     members_.spec().name, ": the device has not finished earlier collectives, ",
-                     limit.count(), " ms after all of them should have ended");
+    if (queue) settle(*queue);
   }
 }
 

@@ -10,7 +10,7 @@
 #include "process_group/collectives/first_results.hpp"
 #include "process_group/device/device_op.hpp"
 #include "process_group/device/device_queue.hpp"
-#include "process_group/device/pending_writes.hpp"
+#include "process_group/device/open_calls.hpp"
 #include "process_group/work/work_ledger.hpp"
 
 namespace papilio::pg {
@@ -68,6 +68,11 @@ class Submitter {
   // Throws if a restarted rank would silently keep its own values in a call of the job's start.
   void requireRecalled(const Issue& issue, const RoundShape& shape);
 
+  // A collective goes to NCCL instead. This waits until it can follow the earlier ones.
+  void beforeForwarding(const char* op, const RoundShape& shape, const Tensors& outputs,
+                        const Tensors& inputs);
+  const std::shared_ptr<OpenCalls>& openCalls() const { return open_calls_; }
+
   bool deviceIdle() const;  // no collective waits for a device
   // Until everything that was issued has reached the engine.
   void settleDevice();
@@ -78,6 +83,8 @@ class Submitter {
   const std::shared_ptr<WorkLedger>& ledger() const { return ledger_; }
   // What the first collectives gave; papilio/_membership/discovery/start.py.
   FirstResults& firstResults() { return *first_results_; }
+  // Call it before the first collective.
+  void shareFirstResults(const Submitter& other) { first_results_ = other.first_results_; }
   Coalescing& coalescing() { return coalescing_; }
   void enableTiming() { timing_ = true; }
   bool timing() const { return timing_; }
@@ -90,15 +97,17 @@ class Submitter {
   WorkPtr submitAny(Issue issue, bool message, Make make, Fits fits);
   std::shared_ptr<DeviceQueue> deviceQueue(bool messages) const;  // may be null
   std::shared_ptr<DeviceQueue> openDeviceQueue(bool messages);
+  void settle(DeviceQueue& queue) const;
 
   const GroupMembership& members_;
   FaultPolicy& policy_;
   const std::shared_ptr<Absences> absences_;
   const std::shared_ptr<WorkLedger> ledger_ = std::make_shared<WorkLedger>();
-  const std::shared_ptr<FirstResults> first_results_ = std::make_shared<FirstResults>();
+  std::shared_ptr<FirstResults> first_results_ = std::make_shared<FirstResults>();
   Coalescing coalescing_;
   std::atomic<bool> timing_{false};
-  const std::shared_ptr<PendingWrites> writes_ = std::make_shared<PendingWrites>();
+  const std::shared_ptr<OpenCalls> open_calls_ = std::make_shared<OpenCalls>();
+  std::mutex issuing_;  // the averager and the device queue get the calls in one order
   mutable std::mutex queue_mutex_;
   // For collectives and for messages. A vote waits for peers, which may first need a message.
   std::array<std::shared_ptr<DeviceQueue>, 2> device_queues_;

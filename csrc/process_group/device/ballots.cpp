@@ -5,11 +5,13 @@
 
 #include "core/hash.hpp"
 #include "process_group/collectives/fault_policy.hpp"
+#include "process_group/device/gpu_support.hpp"
 
 namespace papilio::pg {
 
 fault::Votes Ballots::exchange(fault::HostBallot mine, const Relabel& relabel) {
   if (mismatched()) return {};
+  ++gpuCounters().votes;
   fault::Votes votes(terms_.size);
   mine.voted = 1;
   votes[terms_.me.value] = mine;

@@ -45,6 +45,7 @@ class Ballots {
   // but they get almost no time.
   Duration remaining() const;
   bool isOverdue() const { return Clock::now() - began_ > terms_.timeout; }
+  void expire() { failed_ = true; }  // the caller has given up the call
   bool hasExpired() const { return isOverdue() || group_.aborted(); }
 
  private:

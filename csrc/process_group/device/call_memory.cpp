@@ -15,6 +15,10 @@ bool CallMemory::awaitTurn(const std::function<bool()>& give_up) const {
   return true;
 }
 
+bool CallMemory::hasTurn() const {
+  return !predecessor_.valid() || predecessor_.wait_for(0s) == std::future_status::ready;
+}
+
 // Whether a call of that size could not be open at the same time as all those in `uses_`.
 bool CallBuffers::fillsTheOpenBatches(std::uint64_t numel) const {
   std::vector<std::uint64_t> numels;

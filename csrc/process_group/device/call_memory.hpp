@@ -22,6 +22,7 @@ class CallMemory {
   // Returns false if `give_up` has ended the wait. The call's input must be ready, because the
   // program's earlier work may have used the buffer.
   bool awaitTurn(const std::function<bool()>& give_up) const;
+  bool hasTurn() const;
   // NCCL has failed and may still write to the buffer, so no other call can use it.
   void spoil() { buffer_->is_spoiled = true; }
   bool isSpoiled() const { return buffer_->is_spoiled; }

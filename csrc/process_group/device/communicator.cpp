@@ -5,6 +5,7 @@
 
 #include <algorithm>
 #include <atomic>
+#include <cmath>
 #include <condition_variable>
 #include <deque>
 #include <mutex>
@@ -16,6 +17,11 @@
 #include "slices/waiting.hpp"
 
 namespace papilio::pg {
+
+std::uint32_t microsecondsPerMib(Duration time, std::uint64_t bytes) {
+  const double each = toSeconds(time) * 1e6 * (1 << 20) / static_cast<double>(bytes);
+  return static_cast<std::uint32_t>(std::min(std::ceil(each), 1e9));
+}
 
 class Communicator::State {
  public:
@@ -57,6 +63,38 @@ class Communicator::State {
     }
   }
 
+  bool isClosed() const { return closed_; }
+  std::uint32_t testTime() const { return test_time_; }
+
+  std::string error() {
+    const std::lock_guard lock(mutex_);
+    try {
+      std::rethrow_exception(error_);
+    } catch (const std::exception& error) {
+      return error.what();
+    }
+  }
+
+  bool sumInStream(const at::Tensor& values, bool averages) try {
+    const auto open = whileOpen();
+    Tensors tensors{values};
+    c10d::AllreduceOptions options;
+    options.reduceOp = averages ? c10d::ReduceOp::AVG : c10d::ReduceOp::SUM;
+    options.asyncOp = false;
+    const auto work = backend_->allreduce(tensors, options);
+    if (!work) return true;
+    // Without its watchdog, NCCL's wait() would block the caller.
+    is_nccl_ ? work->synchronize() : void(work->wait());
+    return true;
+  } catch (const std::exception&) {
+    fail(std::current_exception());
+    return false;
+  }
+
+  void supervise(std::optional<Phase> phase) {
+    setWait(phase.transform([](Phase one) { return Wait{Clock::now(), one}; }));
+  }
+
   // The whole life of the second thread, which owns the first.
   void watch() {
     pthread_setname_np(pthread_self(), "papilio-abort");
@@ -74,6 +112,7 @@ class Communicator::State {
     abortOnce();  // releases a worker that is blocked in the backend
     worker.join();
     abortOnce();  // the worker may have been creating the backend
+    const std::lock_guard idle(calling_);
     finalize();
     backend_.reset();
     if (stuck_) new std::deque<Call>(launched_);  // the device may still write to their tensors
@@ -137,6 +176,7 @@ class Communicator::State {
 
   void connect() {
     auto made = config_.make();
+    is_nccl_ = made->getBackendName().starts_with("nccl");
     {
       const std::lock_guard lock(creating_);
       backend_ = std::move(made);
@@ -153,6 +193,7 @@ class Communicator::State {
     const HostSelfTest test{config_.device, backend_->getRank(), backend_->getSize(),
                             config_.numel,  config_.slices,      run};
     if (!test.givesRightSums()) throw SelfTestFailed("its self-test gave a wrong sum", true);
+    if (config_.timed) test_time_ = microsecondsPerMib(test.time(), HostSelfTest::kTimedBytes);
   }
 
   // Launches a queued call, completes the first launched one, or waits for either.
@@ -233,7 +274,9 @@ class Communicator::State {
   // torch warns of an aborted backend that is not shut down, and at more length if that finds an
   // unfinished sum.
   void finalize() {
-    if (!backend_ || stuck_ || !launched_.empty()) return;
+    std::unique_lock lock(mutex_);
+    if (!backend_ || stuck_ || !launched_.empty() || wait_) return;
+    lock.unlock();
     try {
       backend_->shutdown();
     } catch (const std::exception& error) {
@@ -254,7 +297,10 @@ class Communicator::State {
   std::exception_ptr error_;
   std::atomic<bool> closed_{false};
 
-  std::timed_mutex calling_;  // held during each call of the worker
+  std::atomic<std::uint32_t> test_time_{0};
+  bool is_nccl_ = false;
+
+  std::timed_mutex calling_;  // held during each call of the backend
   std::mutex creating_;       // orders the creation of the backend and its abort
   c10::intrusive_ptr<c10d::Backend> backend_;
   std::deque<Call> launched_;  // an unfinished call writes to its tensors until the abort
@@ -274,6 +320,15 @@ void Communicator::close() {
 }
 
 c10::Device Communicator::device() const { return state_->device(); }
+
+bool Communicator::isClosed() const { return state_->isClosed(); }
+std::string Communicator::error() const { return state_->error(); }
+std::uint32_t Communicator::testTime() const { return state_->testTime(); }
+void Communicator::supervise(std::optional<Phase> phase) { state_->supervise(phase); }
+
+bool Communicator::sumInStream(const at::Tensor& values, bool averages) {
+  return state_->sumInStream(values, averages);
+}
 
 std::shared_future<void> Communicator::sum(at::Tensor values) {
   return state_->post(HostCollective::all_reduce, {std::move(values)});

@@ -4,6 +4,7 @@
 #include <c10/core/StreamGuard.h>
 #include <c10/core/impl/VirtualGuardImpl.h>
 
+#include <algorithm>
 #include <thread>
 
 #include "process_group/device/streams.hpp"
@@ -22,7 +23,15 @@ DeviceOp::DeviceOp(Staged staged, std::shared_ptr<Watchdog> watchdog, Duration l
       watchdog_(std::move(watchdog)),
       limit_(limit),
       issued_(device().type()) {
-  issued_.record(c10::impl::VirtualGuardImpl(device().type()).getStream(device()));
+  issued_->record(c10::impl::VirtualGuardImpl(device().type()).getStream(device()));
+}
+
+bool DeviceOp::hasOpenPredecessors() const {
+  return !std::ranges::all_of(predecessors_, &Ending::hasFinished);
+}
+
+void DeviceOp::precede(const c10::Stream& stream) {
+  if (const auto issued = std::exchange(issued_, std::nullopt)) issued->block(stream);
 }
 
 void DeviceOp::adopt() const {
@@ -31,15 +40,20 @@ void DeviceOp::adopt() const {
 }
 
 bool DeviceOp::awaitInputs(const std::function<bool()>& give_up) {
-  bool ready = false;
+  constexpr Duration kGiveUpPeriod = 20ms;
+  bool ready = true;
   watchdog_->guard(device(), "the program's work before a collective", limit_, [&] {
     adoptDevice(device());
-    const c10::Event issued = std::move(issued_);  // its destructor is a CUDA call too
-    ready = issued.query();
-    if (ready) return;
-    ready = awaitEvent(issued, give_up);
+    const auto issued = std::exchange(issued_, std::nullopt);  // its destructor is a CUDA call too
+    if (!issued || issued->query()) return;
+    ready = awaitEvent(*issued, give_up);
     deviceCaughtUp() = std::chrono::steady_clock::now();
   });
+  for (const auto& call : predecessors_) {
+    while (ready && call->finished.wait_for(kGiveUpPeriod) != std::future_status::ready) {
+      ready = !give_up();
+    }
+  }
   return ready;
 }
 
@@ -103,6 +117,10 @@ void DeviceOp::finish(bool succeeded) {
   }
   result_ = nullptr;
   staged_ = {};
+  if (!succeeded) {
+    const std::lock_guard lock(writing_);
+    ending_->has_unseen_error = !abandoned_;
+  }
   finishing_.set_value();
 }
 
@@ -117,6 +135,7 @@ void DeviceOp::publish(const std::function<void()>& complete) {
 void DeviceOp::abandon() {
   const std::lock_guard lock(writing_);
   abandoned_ = true;
+  ending_->has_unseen_error = false;
 }
 
 }  // namespace papilio::pg

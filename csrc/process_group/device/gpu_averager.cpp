@@ -3,32 +3,22 @@
 #include <c10/util/ScopeExit.h>
 
 #include <algorithm>
-#include <atomic>
-#include <numeric>
+#include <cmath>
 #include <ranges>
 
 #include "core/hash.hpp"
-#include "process_group/device/device_queue.hpp"
 #include "process_group/device/gpu_hooks.hpp"
-#include "process_group/device/pending_writes.hpp"
 #include "process_group/device/relayed_average.hpp"
 
 namespace papilio::pg {
 
 namespace {
 
-std::vector<std::size_t> batchSizes(std::span<const std::shared_ptr<GpuCall>> calls,
-                                    std::size_t most) {
-  std::vector<std::uint64_t> numels;
-  for (const auto& call : calls) numels.push_back(call->shape.numel);
-  return fault::divideIntoBatches(numels, most);
-}
-
 GpuBuffers::Layout layoutOf(const fault::Nodes& nodes, Rank me) {
   for (const fault::Node& node : nodes) {
     if (nodes.size() > 1 && node.ranks.contains(me)) return node.ranks.count();
   }
-  return GpuBuffers::kWithinHost;
+  return GpuBuffers::kInPlace;
 }
 
 Algorithm algorithmOf(const fault::AttemptPlan& plan) {
@@ -37,7 +27,7 @@ Algorithm algorithmOf(const fault::AttemptPlan& plan) {
   return uses_nccl ? Algorithm::host_backend : Algorithm::gpu_butterfly;
 }
 
-// The closing vote stands for each all-reduce of the batch.
+// The vote that commits an all-reduce stands for it.
 fault::Report reportOf(fault::Report vote, const RoundShape& shape,
                        const fault::AttemptPlan& plan) {
   vote.shape = shape;
@@ -47,24 +37,49 @@ fault::Report reportOf(fault::Report vote, const RoundShape& shape,
   return vote;
 }
 
+using CallSpan = std::span<const std::shared_ptr<GpuCall>>;
+
+void relabel(CallSpan calls, const fault::AttemptPlan& plan, fault::Report& report,
+             std::vector<fault::Report>& further) {
+  if (calls.empty()) return;
+  for (const auto& call : calls.subspan(1)) further.push_back(reportOf(report, call->shape, plan));
+  report = reportOf(report, calls.front()->shape, plan);
+}
+
+void commit(CallSpan calls, const fault::AttemptPlan& plan, const Ballots& ballots) {
+  for (const auto& call : calls) {
+    call->ended = ballots.last();
+    call->ended->report = reportOf(ballots.last().report, call->shape, plan);
+  }
+  GpuCounters& counters = gpuCounters();
+  ++counters.batches;
+  if (calls.size() > counters.largest_batch) counters.largest_batch = calls.size();
+}
+
 }  // namespace
 
 GpuAverager::GpuAverager(Config config, const GpuAverager* previous)
     : config_(std::move(config)),
       me_(config_.host.me),
-      local_(config_.rules.hosts.with(me_)),
+      local_(config_.host.local),
       only_host_(local_.count() + config_.rules.hosts.absent.count() == size()),
       host_(previous != nullptr ? previous->host_ : std::make_shared<HostLink>()),
       network_(config_.network),
+      trial_(previous != nullptr ? previous->trial_ : fault::NcclRouteTrial{}),
       live_(ContributorSet::firstN(size()) - config_.rules.hosts.absent),
       layout_(!config_.uses_nccl ? 1
-              : only_host_       ? GpuBuffers::kWithinHost
+              : only_host_       ? GpuBuffers::kInPlace
                                  : local_.count()) {}
 
-std::shared_ptr<GpuCall> GpuAverager::issue(const std::shared_ptr<GpuAverager>& averager,
-                                            const at::Tensor& tensor, const RoundShape& shape) {
+std::shared_ptr<GpuCall> GpuAverager::prepare(const std::shared_ptr<GpuAverager>& averager,
+                                              const at::Tensor& tensor, const RoundShape& shape,
+                                              bool beside_forwarded) {
   auto call =
       std::make_shared<GpuCall>(GpuCall{averager, shape, averager->identify(tensor.device())});
+  if (call->gpu != 0 && averager->config_.host.name == "auto" && !averager->only_host_ &&
+      averager->local_.count() > 1) {
+    call->beside_nccl = beside_forwarded || gpuHooks().has_nccl_groups();
+  }
   if (!tensor.is_cpu()) call->memory = averager->reserveMemory(tensor, *call);
   return call;
 }
@@ -72,65 +87,29 @@ std::shared_ptr<GpuCall> GpuAverager::issue(const std::shared_ptr<GpuAverager>& 
 // If the next vote shows other nodes than the last one, this call may have to be staged.
 std::shared_ptr<CallMemory> GpuAverager::reserveMemory(const at::Tensor& tensor,
                                                        const GpuCall& call) {
-  if (!wants_memory_ || (relays(call) && call.gpu == 0)) return nullptr;
+  if (!wants_memory_ || (relays(call) && (call.gpu == 0 || call.beside_nccl))) return nullptr;
   const std::int64_t bytes =
       GpuBuffers::bytesFor(tensor, relays(call) ? GpuBuffers::kRelayed : layout_.load());
   auto memory = buffers_.reserve(tensor, bytes);
   static std::atomic<bool> said{false};
   if (memory || said.exchange(true)) return memory;
   config_.host.warn(c10::str(
-      tensor.device(), " has no room for a copy of ", (bytes >> 20) + 1,
+      tensor.device(), " has no room for a copy of ", (bytes + (1 << 20) - 1) >> 20,
       " MiB, so such all-reduces go through host memory, which is slower; free some GPU memory, or "
       "lower DDP's bucket_cap_mb"));
   return nullptr;
 }
 
-std::uint32_t GpuAverager::identify(c10::Device device) const {
-  if (!config_.uses_nccl || !device.is_cuda() || local_.count() < 2) return 0;
-  const std::uint64_t gpu = gpuHooks().identify(config_.host.name, device);
-  return gpu == 0 ? 0 : std::max(static_cast<std::uint32_t>(gpu), 1U);
-}
-
-bool GpuAverager::skipsVote() {
-  if (schedule_.due()) return false;
-  schedule_.skip();
-  return true;
-}
-
-std::optional<engine::Completion> GpuAverager::run(const Turn& turn) {
-  const auto released = c10::make_scope_exit([&] {
-    turn.call->memory.reset();
-    if (batches_.empty()) reservation_ = {};
-  });
-  if (turn.call->ended) return turn.call->ended;
-  try {
-    return average(turn);
-  } catch (const std::exception&) {
-    discardBatches(turn.ballots, true);
-    throw;
-  }
-}
-
-std::optional<engine::Completion> GpuAverager::average(const Turn& turn) {
-  if (!batches_.empty()) return closeBatch(turn);
-  if (skipsVote()) return std::nullopt;
-  const GpuCall& call = *turn.call;
-  host_->enter(config_.host, turn.group);
-  if (relays(call)) return runRelayed(turn);
-
-  fault::HostBallot ballot = describe(call);
-  if (call.op && !std::exchange(stages_next_, false)) offer(turn, ballot);
-  const fault::GpuRules rules = rulesFor(call);
-  if (const auto votes = open(turn, ballot)) {
-    const fault::AttemptPlan plan = fault::planAttempt(*votes, rules);
-    layout_ = layoutOf(plan.nodes, me_);
-    if (rules.kernels) network_.follow(plan, turn.ballots.last().seq, turn.group);
-    openBatches(turn, plan);
-  }
-  if (!batches_.empty()) return closeBatch(turn);
-  reservation_ = {};
-  if (*worth_ && call.op) turn.ballots.exchange({});
-  return std::nullopt;
+std::uint32_t GpuAverager::identify(c10::Device device) {
+  const bool has_partners = config_.may_span || (config_.uses_nccl && local_.count() > 1);
+  if (!has_partners || !device.is_cuda()) return 0;
+  const auto index = static_cast<std::uint64_t>(static_cast<std::uint8_t>(device.index())) + 1;
+  if (const std::uint64_t known = identified_; known >> 32 == index)
+    return static_cast<std::uint32_t>(known);
+  const std::uint32_t gpu =
+      numberOfGpu(config_.host.name, device, config_.rules.hosts.of[me_.value]);
+  identified_ = index << 32 | gpu;
+  return gpu;
 }
 
 fault::GpuRules GpuAverager::rulesFor(const GpuCall& call) const {
@@ -140,101 +119,161 @@ fault::GpuRules GpuAverager::rulesFor(const GpuCall& call) const {
 }
 
 bool GpuAverager::relays(const GpuCall& call) const {
-  return !only_host_ && !rulesFor(call).kernels;
+  return !only_host_ && !spans_hosts_ && !rulesFor(call).kernels;
 }
 
-// The head of the queue, and the calls right behind it that could be in an open batch or the next.
-GpuCalls GpuAverager::candidates(const Turn& turn) const {
-  GpuCalls calls{turn.call};
-  for (auto& next : turn.queue.following(fault::kMaxOpenCalls + fault::kMaxBatch - 1)) {
-    const bool matches = next->averager.get() == this && next->op && next->gpu == turn.call->gpu &&
-                         next->op->device() == turn.call->op->device() &&
-                         next->shape.codec == turn.call->shape.codec;
-    if (!matches) break;
-    calls.push_back(std::move(next));
-  }
-  return calls;
+fault::AttemptPlan GpuAverager::planFor(const fault::Votes& votes, const GpuCall& call) const {
+  if (!fault::isComplete(votes) || !fault::votersOf(votes).contains(me_)) return {};
+  return fault::planAttempt(votes, fault::rulesOf(votes, rulesFor(call)));
 }
 
 fault::HostBallot GpuAverager::describe(const GpuCall& call) {
-  fault::HostBallot ballot{
-      .weight = config_.options.weight, .live = fault::digestOf(live_), .gpu = call.gpu};
+  fault::HostBallot ballot{.weight = config_.options.weight,
+                           .live = fault::digestOf(live_),
+                           .gpu = call.beside_nccl && !spans_hosts_ ? 0 : call.gpu};
   ballot.lacks_kernels = lacks_kernels_;
-  if (!call.op) return ballot;
-  ballot.on_device = 1;
-  host_->describe(ballot, call.op->device());
-  if (rulesFor(call).kernels) network_.describe(ballot, call.op->device());
+  if (call.op) {
+    ballot.on_device = 1;
+    host_->describe(ballot, call.op->device());
+    if (rulesFor(call).kernels) network_.describe(ballot, call.op->device());
+  }
+  fault::NcclRouteTrial::Facts facts{
+      .is_possible = config_.may_span && !relays(call) && (!call.op || call.gpu != 0),
+      .is_needed = config_.network.choice.forces_nccl || call.beside_nccl};
+  host_->describe(facts);
+  network_.describe(facts);
+  trial_.describe(ballot, facts);
   return ballot;
 }
 
 // The rules of bans exist only in ordinary rounds.
-bool GpuAverager::isHindered(const Turn& turn) {
+bool GpuAverager::isHindered(const GpuTurn& turn) {
   const auto bans = turn.ballots.group().blacklist();
   return std::ranges::any_of(bans, [&](const auto& ban) { return live_.contains(ban.entry.rank); });
 }
 
-std::size_t GpuAverager::openCalls() const {
-  std::size_t count = 0;
-  for (const GpuBatch& batch : batches_) count += batch.calls().size();
-  return count;
-}
-
-// Enters the calls that this rank can begin after the vote, and reserves what they need. If there
-// are open batches, that vote closes the first.
-void GpuAverager::offer(const Turn& turn, fault::HostBallot& ballot) {
-  const GpuCalls calls = candidates(turn);
-  const std::size_t first = openCalls();
-  if (first == calls.size() || (network_.network() == nullptr && network_.exists())) return;
-  const GpuBuffers::Layout layout = network_.layout();
-  if (layout != 1 && (ballot.has_nccl == 0 || ballot.gpu == 0 || !reservation_.nccl.take())) return;
-  if (isHindered(turn)) return;
-  const std::size_t closed = batches_.empty() ? 0 : batches_.front().calls().size();
-  const std::size_t room = fault::kOpenBatches - (first == closed ? 0 : batches_.size() - 1);
-  const std::vector<std::size_t> sizes = batchSizes(std::span(calls).subspan(first), room);
-  const auto is_ready = [&](std::size_t index) {
-    const GpuCall& call = *calls[index];
-    if (call.recorded || !call.hasMemoryFor(layout)) return false;
-    if (index == 0) return true;
-    const auto earlier = std::span(calls).first(index);
-    const auto feeds_it = [&](const auto& other) { return writesTo(*other->op, *call.op); };
-    const auto has_its_memory = [&](const auto& other) {
-      return other->memory->sharesBufferWith(*call.memory);
-    };
-    return call.op->hasInputs() && !turn.writes.affect(*call.op) &&
-           std::ranges::none_of(earlier, feeds_it) &&
-           std::ranges::none_of(earlier.subspan(closed), has_its_memory);
-  };
-  turn.call->op->guard("the preparation of a collective", [&] {
-    if (layout != GpuBuffers::kWithinHost) network_.reserve(ballot, reservation_.slabs);
-    const std::size_t end = std::accumulate(sizes.begin(), sizes.end(), first);
-    for (std::size_t index = first; index < end && is_ready(index); ++index) {
-      ballot.calls[ballot.ready++] =
-          static_cast<std::uint16_t>(schemaOf(calls[index]->shape, {}, {}).value);
-    }
+std::optional<engine::Completion> GpuAverager::run(const GpuTurn& turn) {
+  GpuCall& call = *turn.call;
+  const auto released = c10::make_scope_exit([&] {
+    running_.retire(call, [&] {
+      ++gpuCounters().repeated;
+      host_->close();
+    });
+    call.memory.reset();
+    batches_.releaseIfIdle();
   });
-}
-
-std::optional<fault::Votes> GpuAverager::open(const Turn& turn, const fault::HostBallot& ballot) {
-  const GpuCall& call = *turn.call;
-  fault::Votes votes = turn.ballots.exchange(ballot);
-  if (votes.empty()) {
-    worth_ = worth_.value_or(call.op != nullptr);
-  } else {
-    worth_ = fault::isWorthVoting(votes, rulesFor(call));
-    lacks_kernels_ =
-        lacks_kernels_ || std::ranges::any_of(votes, &fault::HostBallot::lacks_kernels);
-    sayIfShared(votes);
-    updateLive(votes, turn.ballots.group());
+  try {
+    return average(turn) == Step::committed ? call.ended : std::nullopt;
+  } catch (const std::exception&) {
+    batches_.discard(turn.ballots, true);
+    throw;
   }
-  schedule_.onVote(*worth_);
-  if (fault::isComplete(votes)) wants_memory_ = *worth_;  // CPU tensors say nothing about that
-  if (!fault::isComplete(votes) || !fault::votersOf(votes).contains(me_)) return std::nullopt;
-  host_->follow(fault::planHostSum(votes, local_), turn.ballots.last().seq, *call.op);
-  return votes;
 }
 
-std::optional<engine::Completion> GpuAverager::runRelayed(const Turn& turn) {
+GpuAverager::Step GpuAverager::average(const GpuTurn& turn) {
+  Step step = order_.begin();
+  if (step == Step::opening) {
+    host_->enter(config_.host, turn.group);
+    step = relays(*turn.call) ? relay(turn) : open(turn);
+  }
+  return step == Step::closing ? close(turn) : step;
+}
+
+GpuAverager::Step GpuAverager::open(const GpuTurn& turn) {
+  const auto [votes, plan, verdict] = vote(turn, false);
+  if (!plan.nodes.empty()) layout_ = layoutOf(plan.nodes, me_);
+  const Step step = onOpening(turn, votes, verdict.committed);
+  if (!fault::isComplete(votes) || !fault::votersOf(votes).contains(me_)) return step;
+  if (rulesFor(*turn.call).kernels) network_.follow(plan, turn.ballots.last().seq, turn.group);
+  batches_.open(turn, plan);
+  return step;
+}
+
+GpuAverager::Step GpuAverager::close(const GpuTurn& turn) {
+  if (!batches_.empty()) return closeBatch(turn);
+  if (running_.isOpened()) return order_.onClosing(vote(turn, true).verdict.committed, false);
+  batches_.releaseIfIdle();
+  turn.ballots.exchange({});
+  return order_.onClosing(0, false);
+}
+
+// Casts a ballot on the running sums, or one that offers batches if there are connections for them.
+GpuAverager::Decision GpuAverager::vote(const GpuTurn& turn, bool is_closing) {
+  GpuCall& call = *turn.call;
+  Ballots& ballots = turn.ballots;
+  const bool offers = call.op && !std::exchange(stages_next_, false) && !isHindered(turn);
+  if (!running_.await(call, ballots, is_closing)) {
+    host_->close();
+    ballots.expire();
+  }
+  const RunningSums::Finished finished = running_.finished();
+  fault::HostBallot ballot = describe(call);
+  if (offers)
+    network_.exists() ? batches_.offer(turn, ballot) : running_.describe(ballot, finished);
+
+  const GpuCalls calls = running_.oldest(ballot.confirms);
+  Decision out;
+  out.votes = ballots.exchange(ballot, [&](const fault::Votes& votes, auto& report, auto& further) {
+    const fault::AttemptPlan plan = planFor(votes, call);
+    relabel(std::span(calls).first(fault::judgeRun(votes, plan).committed), plan, report, further);
+  });
+  if (ballot.confirms != 0) ballots.abortIfUnsure();
+  out.plan = planFor(out.votes, call);
+  out.verdict = fault::judgeRun(out.votes, out.plan);
+  out.verdict.proceeds = out.verdict.proceeds && !is_closing;
+  const std::size_t committed = out.verdict.committed;
+  const bool runs = committed > 0 || out.verdict.proceeds;
+  running_.onVerdict(out.verdict, runs ? termsOf(out.votes, out.plan) : RunningSums::Terms{});
+  if (out.verdict.corrupt) {
+    ++gpuCounters().corrupt;
+    host_->fail("a checksum has shown a wrong result", false);
+  }
+  if (committed == 0) return out;
+  commit(std::span(calls).first(committed), out.plan, ballots);
+  host_->onSuccess();
+  const bool is_local = (out.plan.members() - local_).empty();
+  (is_local ? gpuCounters().calls_within_host : gpuCounters().calls_over_nccl) += committed;
+  return out;
+}
+
+// A power of two scales the weights without rounding, so that their products stay in range.
+RunningSums::Terms GpuAverager::termsOf(const fault::Votes& votes,
+                                        const fault::AttemptPlan& plan) const {
+  const ContributorSet members = plan.members();
+  const double count = members.count();
+  RunningSums::Terms terms{host_->communicator(), members.count(), 1, count,
+                           !(members - local_).empty()};
+  const float weight = config_.options.weight;
+  const auto differs = [&](Rank rank) { return votes[rank.value].weight != weight; };
+  if (std::ranges::none_of(members.ranks(), differs)) return terms;
+  const double unit = std::exp2(std::ceil(std::log2(plan.weight() / count)));
+  terms.weight = static_cast<double>(weight) / unit;
+  terms.total = plan.weight() / unit;
+  return terms;
+}
+
+GpuAverager::Step GpuAverager::onOpening(const GpuTurn& turn, const fault::Votes& votes,
+                                         std::size_t committed) {
   const GpuCall& call = *turn.call;
+  if (votes.empty()) return order_.onOpening(std::nullopt, call.op != nullptr, 0);
+  const fault::GpuRules rules = fault::rulesOf(votes, rulesFor(call));
+  const bool worth = fault::isWorthVoting(votes, rules);
+  spans_hosts_ = fault::spansHosts(votes);
+  lacks_kernels_ = lacks_kernels_ || std::ranges::any_of(votes, &fault::HostBallot::lacks_kernels);
+  sayWhyStaged(votes, call);
+  updateLive(votes, turn.ballots.group());
+  if (fault::isComplete(votes)) wants_memory_ = worth;  // CPU tensors say nothing about that
+  if (fault::isComplete(votes) && fault::votersOf(votes).contains(me_)) {
+    trial_.onVote(votes, planFor(votes, call));
+    host_->follow(fault::planHostSum(votes, rules.hosts.with(me_)), turn.ballots.last().seq,
+                  *call.op);
+  }
+  return order_.onOpening(worth, call.op != nullptr, committed);
+}
+
+// Its round and its closing vote follow each other in RelayedAverage::run().
+GpuAverager::Step GpuAverager::relay(const GpuTurn& turn) {
+  GpuCall& call = *turn.call;
   fault::HostBallot ballot = describe(call);
   NcclTurn nccl;
   std::optional<RelayedAverage> average;
@@ -244,76 +283,47 @@ std::optional<engine::Completion> GpuAverager::runRelayed(const Turn& turn) {
     ballot.ready = ballot.has_nccl != 0 && ballot.gpu != 0 && !call.recorded && nccl.take() &&
                    !isHindered(turn) && average->prepare();
   }
-  const auto votes = open(turn, ballot);
-  if (!*worth_ || !average) return std::nullopt;
-  const fault::HostPlan plan = votes ? fault::planHostSum(*votes, local_) : fault::HostPlan{};
+  const fault::Votes votes = turn.ballots.exchange(ballot);
+  if (onOpening(turn, votes, 0) == Step::staged || !average) return Step::staged;
+  const bool counts = fault::isComplete(votes) && fault::votersOf(votes).contains(me_);
+  const fault::HostPlan plan = counts ? fault::planHostSum(votes, local_) : fault::HostPlan{};
   if (plan.step != fault::HostPlan::Step::sum) nccl = {};
-  return average->run(plan, turn.request);
+  call.ended = average->run(plan, turn.request);
+  return order_.onClosing(call.ended ? 1 : 0, false);
 }
 
-// The last vote has opened the plan's calls.
-void GpuAverager::openBatches(const Turn& turn, const fault::AttemptPlan& plan) {
-  if (plan.calls == 0) return;
-  if (plan.nodes.size() > 1) network_.onChosen(plan.route);
-  const GpuCalls calls = candidates(turn);
-  auto opened = std::span(calls).subspan(openCalls(), plan.calls);
-  for (const std::size_t count : batchSizes(opened, fault::kOpenBatches)) {
-    const std::uint64_t seed = hashCombine(turn.ballots.last().seq.value, opened.size());
-    batches_.emplace_back(GpuCalls(opened.begin(), opened.first(count).end()),
-                          GpuBatch::Terms{plan, config_.options, size(), seed,
-                                          NetworkLink::slabFor(plan.route, reservation_.slabs)},
-                          *host_, network_);
-    opened = opened.subspan(count);
-  }
-}
-
-std::optional<engine::Completion> GpuAverager::closeBatch(const Turn& turn) {
+GpuAverager::Step GpuAverager::closeBatch(const GpuTurn& turn) {
   Ballots& ballots = turn.ballots;
   const Time began = steadyNow();
-  for (GpuBatch& open : batches_) open.start(ballots);
-  GpuBatch& batch = batches_.front();
-  const GpuCalls& calls = batch.calls();
-  const fault::AttemptPlan& plan = batch.plan();
+  GpuBatch& batch = batches_.start(ballots);
+  const GpuCalls calls = batch.calls();
+  const fault::AttemptPlan plan = batch.plan();
   fault::HostBallot ballot = describe(*turn.call);
   ballot.confirms = batch.finish(ballot, ballots);
   // Only an ordinary round finds out which rank is slow.
   stages_next_ = stages_next_ || steadyNow() - began > config_.options.patience;
-  if (ballot.confirms != 0 && !stages_next_) offer(turn, ballot);
+  if (ballot.confirms != 0 && !stages_next_ && !isHindered(turn)) batches_.offer(turn, ballot);
 
   fault::AttemptDecision decision;
   const bool drops_nonfinite = config_.options.nonfinite == fault::NonFinite::drop;
-  const fault::Votes votes = ballots.exchange(
-      ballot,
-      [&](const fault::Votes& cast, fault::Report& report, std::vector<fault::Report>& further) {
+  const fault::Votes votes =
+      ballots.exchange(ballot, [&](const fault::Votes& cast, auto& report, auto& further) {
         decision = fault::judgeAttempt(cast, plan, drops_nonfinite);
-        if (!decision.accepted) return;
-        for (const auto& call : calls | std::views::drop(1)) {
-          further.push_back(reportOf(report, call->shape, plan));
-        }
-        report = reportOf(report, calls.front()->shape, plan);
+        if (decision.accepted) relabel(calls, plan, report, further);
       });
   if (ballot.confirms != 0) ballots.abortIfUnsure();
   if (!votes.empty()) updateLive(votes, ballots.group());
   if (!decision.accepted) {
-    const fault::GpuRoute route = plan.route;
     // If all ranks are well, the next batch soon ends, and the connections then need no restart.
-    discardBatches(ballots, !fault::allConfirm(votes, plan.members()));
-    onRejected(route, decision);
-    return std::nullopt;
+    batches_.discard(ballots, !fault::allConfirm(votes, plan.members()));
+    onRejected(plan.route, decision);
+    return order_.onClosing(0, false);
   }
   batch.deliver();
-  for (const auto& call : calls) {
-    call->ended = ballots.last();
-    call->ended->report = reportOf(ballots.last().report, call->shape, plan);
-  }
-  if (fault::isComplete(votes)) openBatches(turn, fault::planAttempt(votes, rulesFor(*turn.call)));
-  batches_.pop_front();
-  return turn.call->ended;
-}
-
-void GpuAverager::discardBatches(const Ballots& ballots, bool cancels) {
-  for (GpuBatch& batch : batches_) batch.discard(ballots, cancels);
-  batches_.clear();
+  commit(calls, plan, ballots);
+  batches_.open(turn, planFor(votes, *turn.call));
+  batches_.dropOldest();
+  return order_.onClosing(calls.size(), !batches_.empty());
 }
 
 void GpuAverager::onRejected(fault::GpuRoute route, const fault::AttemptDecision& decision) {
@@ -329,13 +339,18 @@ void GpuAverager::updateLive(const fault::Votes& votes, engine::Group& group) {
   if (fault::votersOf(votes) != live_) live_ = liveRanks(group);
 }
 
-void GpuAverager::sayIfShared(const fault::Votes& votes) const {
+void GpuAverager::sayWhyStaged(const fault::Votes& votes, const GpuCall& call) const {
   static std::atomic<bool> said{false};
-  if (local_.ranks().front() != me_ || !fault::shareAGpu(votes, local_) || said.exchange(true))
-    return;
-  config_.host.warn(
-      "ranks of this host share a GPU, so their tensors go through host memory instead of NCCL; "
-      "give each rank its own GPU, or set host_backend='off' to silence this line");
+  if (local_.ranks().front() != me_ || said) return;
+  if (fault::shareAGpu(votes, local_) && !said.exchange(true)) {
+    config_.host.warn(
+        "ranks of this host share a GPU, so their tensors go through host memory instead of NCCL; "
+        "give each rank its own GPU, or set host_backend='off' to silence this line");
+  } else if (call.beside_nccl && !spans_hosts_ && !said.exchange(true)) {
+    config_.host.warn(
+        "GPU tensors go through host memory, because the program's own NCCL groups could block "
+        "Papilio's. If they never run during an all-reduce, set host_backend='nccl'");
+  }
 }
 
 void GpuAverager::shutdown() {

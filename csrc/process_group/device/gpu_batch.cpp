@@ -25,12 +25,6 @@ void GpuBatch::start(const Ballots& ballots) {
   op().enqueue("the copy of a collective's input", [&] {
     for (GpuBuffers& buffers : buffers_) buffers.fill(terms_.options.weight);
   });
-  if (!isWithinHost()) return startBetweenNodes();
-  host_calls_.emplace(host_.communicator());
-  for (const GpuBuffers& buffers : buffers_) host_calls_->sum(buffers.values());
-}
-
-void GpuBatch::startBetweenNodes() {
   slices::Network& network = *network_.network();
   const slices::Plan& plan = network.plan();
   std::vector<slices::BatchEntry> entries;
@@ -57,17 +51,8 @@ void GpuBatch::startBetweenNodes() {
 }
 
 bool GpuBatch::finish(fault::HostBallot& ballot, const Ballots& ballots) {
-  const bool has_results = isWithinHost() || finishBetweenNodes(ballot, ballots);
-  if (!awaitHostCalls(ballots) || !has_results) return false;
-  if (!isWithinHost()) return true;
-  // The opening vote had only short digests. Between nodes, the checksums cover the shapes.
-  for (const auto& call : calls_) {
-    ballot.result = hashCombine(ballot.result, schemaOf(call->shape, {}, {}).value);
-  }
-  if (terms_.options.nonfinite != fault::NonFinite::drop) return true;
-  op().enqueue("the scan of a sum",
-               [&] { ballot.nonfinite = !std::ranges::all_of(buffers_, &GpuBuffers::isFinite); });
-  return true;
+  const bool has_results = finishBetweenNodes(ballot, ballots);
+  return awaitHostCalls(ballots) && has_results;
 }
 
 void GpuBatch::discard(const Ballots& ballots, bool cancels) {
@@ -145,16 +130,9 @@ std::string GpuBatch::supervise(slices::Network& network, const Ballots& ballots
 
 void GpuBatch::deliver() {
   for (std::size_t index = 0; index < calls_.size(); ++index) {
-    GpuCall& call = *calls_[index];
-    call.op->deliver([buffers = std::move(buffers_[index]),
-                      times = timesMean(call.shape, terms_.size),
-                      over = terms_.plan.weight()] { return buffers.result(times, over); });
+    calls_[index]->op->deliver([buffers = std::move(buffers_[index])] { return buffers.result(); });
   }
-  GpuCounters& counters = gpuCounters();
-  (isWithinHost() ? counters.calls_within_host
-                  : counters.calls[static_cast<std::size_t>(terms_.plan.route)]) += calls_.size();
-  ++counters.batches;
-  if (calls_.size() > counters.largest_batch) counters.largest_batch = calls_.size();
+  gpuCounters().calls[static_cast<std::size_t>(terms_.plan.route)] += calls_.size();
 }
 
 }  // namespace papilio::pg

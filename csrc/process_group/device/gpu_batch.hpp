@@ -1,5 +1,5 @@
-// One attempt, from the vote that opens it to the vote that closes it. Only the device thread uses
-// it. The network and the communicator do its work meanwhile.
+// One attempt between hosts, from the vote that opens it to the vote that closes it. Only the
+// device thread uses it. The network and the communicator do its work meanwhile.
 #pragma once
 
 #include "process_group/device/ballots.hpp"
@@ -36,12 +36,10 @@ class GpuBatch {
   void deliver();
 
  private:
-  void startBetweenNodes();
   bool finishBetweenNodes(fault::HostBallot& ballot, const Ballots& ballots);
   // Returns why it has cancelled the attempt, or an empty string if that has ended by itself.
   std::string supervise(slices::Network& network, const Ballots& ballots);
   bool awaitHostCalls(const Ballots& ballots);
-  bool isWithinHost() const { return terms_.plan.nodes.size() == 1; }
   DeviceOp& op() const { return *calls_.front()->op; }
 
   const GpuCalls calls_;

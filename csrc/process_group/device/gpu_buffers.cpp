@@ -2,6 +2,8 @@
 
 #include <cmath>
 
+#include "process_group/device/staged.hpp"
+
 namespace papilio::pg {
 
 namespace {
@@ -16,7 +18,9 @@ struct Parts {
 Parts partsOf(const at::Tensor& input, GpuBuffers::Layout layout) {
   const at::ScalarType own = input.scalar_type();
   const at::ScalarType wide = own == at::kDouble ? at::kDouble : at::kFloat;
-  if (layout == GpuBuffers::kWithinHost) return {wide, input.numel(), wide, 0};
+  if (layout == GpuBuffers::kInPlace) {
+    return {own, input.numel(), own, isPlain(input) ? 0 : input.numel()};
+  }
   if (layout == GpuBuffers::kRelayed) {
     return {wide, input.numel(), own, own == wide ? 0 : input.numel()};
   }
@@ -36,7 +40,7 @@ std::int64_t roomFor(std::int64_t numel, at::ScalarType type) {
 std::int64_t GpuBuffers::bytesFor(const at::Tensor& input, Layout layout) {
   const Parts parts = partsOf(input, layout);
   return roomFor(parts.values, parts.type) + roomFor(parts.second, parts.second_type) +
-         (layout == kWithinHost || layout == kRelayed ? roomFor(1, parts.type) : 0);
+         (layout == kRelayed ? roomFor(1, parts.type) : 0);
 }
 
 GpuBuffers::GpuBuffers(std::shared_ptr<CallMemory> memory, const at::Tensor& input, Layout layout)
@@ -50,7 +54,7 @@ GpuBuffers::GpuBuffers(std::shared_ptr<CallMemory> memory, const at::Tensor& inp
   const Parts parts = partsOf(input, layout);
   values_ = take(parts.values, parts.type);
   second_ = take(parts.second, parts.second_type);
-  if (layout == kWithinHost || layout == kRelayed) divisor_ = take(1, parts.type).squeeze();
+  if (layout == kRelayed) divisor_ = take(1, parts.type).squeeze();
 }
 
 void GpuBuffers::fill(float weight) {
@@ -88,12 +92,8 @@ void GpuBuffers::scale(double times, double over) const {
   values_.div_(divisor_.fill_(over));
 }
 
-at::Tensor GpuBuffers::result(double times, double over) const {
-  if (layout_ != kWithinHost) {
-    return values_.view(input_.scalar_type()).slice(0, 0, input_.numel()).view(input_.sizes());
-  }
-  scale(times, over);
-  return values_.view(input_.sizes());
+at::Tensor GpuBuffers::result() const {
+  return values_.view(input_.scalar_type()).slice(0, 0, input_.numel()).view(input_.sizes());
 }
 
 }  // namespace papilio::pg

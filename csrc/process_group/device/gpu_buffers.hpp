@@ -1,5 +1,5 @@
-// The layout of one call's device memory. An attempt works on this copy, so the program's tensor is
-// intact if it fails. All methods enqueue their work in the current stream.
+// The layout of one call's device memory. Its copy of the tensor lets the call be repeated after a
+// fault. All methods enqueue their work in the current stream.
 #pragma once
 
 #include <ATen/ATen.h>
@@ -13,8 +13,8 @@ class GpuBuffers {
  public:
   // The size of the node, if slices cross the network.
   using Layout = std::uint32_t;
-  static constexpr Layout kWithinHost = 0;  // NCCL all-reduces the copy
-  static constexpr Layout kRelayed = ~0U;   // the same, with room to convert the sum for a round
+  static constexpr Layout kInPlace = 0;    // NCCL all-reduces the tensor, and the copy is a backup
+  static constexpr Layout kRelayed = ~0U;  // NCCL all-reduces the copy, which a round continues
 
   static std::int64_t bytesFor(const at::Tensor& input, Layout layout);
   GpuBuffers(std::shared_ptr<CallMemory> memory, const at::Tensor& input, Layout layout);
@@ -23,7 +23,7 @@ class GpuBuffers {
   // NCCL adds weighted copies, whereas the kernel applies the weight of a single rank itself.
   void fill(float weight);
   const at::Tensor& values() const { return values_; }  // flat
-  // The output of the reduce-scatter, or the room for a conversion.
+  // The output of the reduce-scatter, or the room for a conversion or for a contiguous tensor.
   const at::Tensor& second() const { return second_; }
   // The bytes of all slices of the result, in the memory of the values.
   at::Tensor gathered() const;
@@ -31,8 +31,7 @@ class GpuBuffers {
   bool isFinite() const;  // waits for the stream
   // Multiplies the values and then divides them, as the CPU does.
   void scale(double times, double over) const;
-  // Returns the result in the input's shape. A single node's sum still needs the given factor.
-  at::Tensor result(double times, double over) const;
+  at::Tensor result() const;  // in the input's shape
 
  private:
   std::shared_ptr<CallMemory> memory_;

@@ -92,6 +92,8 @@ RouteChoice routeChoiceOf(const std::string& gpu_direct) {
   for (const GpuRoute route : {GpuRoute::tcp, GpuRoute::rdma, GpuRoute::direct}) {
     if (gpuHooks().route == name(route)) choice.forced = route;
   }
+  choice.forces_nccl = gpuHooks().route == "nccl";
+  choice.tries_nccl = gpuHooks().route == "fastest";
   // The TCP route would take the network of the control connections instead.
   if (!choice.forced && ucx::userHasChosenInterfaces() && !ucx::obstacleToRendezvous().empty()) {
     choice.forced = GpuRoute::rdma;
@@ -159,7 +161,7 @@ void setObstacleOfTrial(const std::string& obstacle) {
 std::string obstacleToGpuDirect() { return ucx::obstacleToRendezvous(); }
 
 void GpuCounters::addTo(engine::StatsMap& stats) const {
-  if (batches == 0 && repeated == 0) return;
+  if (batches == 0 && repeated == 0 && forwarded == 0) return;
   const auto add = [&](const std::string& name, const Count& count) {
     stats[name] += static_cast<double>(count);
   };
@@ -167,6 +169,9 @@ void GpuCounters::addTo(engine::StatsMap& stats) const {
     add(std::string("gpu.calls.") + name(route), calls[static_cast<std::size_t>(route)]);
   }
   add("gpu.calls.within_host", calls_within_host);
+  add("gpu.calls.nccl", calls_over_nccl);
+  add("gpu.forwarded", forwarded);
+  add("gpu.votes", votes);
   add("gpu.batches", batches);
   add("gpu.largest_batch", largest_batch);
   add("gpu.repeated", repeated);

@@ -21,6 +21,8 @@ struct RouteChoice {
   bool allows_direct = true;
   // This route wins if it is correct. It then also runs without an RDMA card, over UCX's TCP.
   std::optional<fault::GpuRoute> forced{};
+  bool forces_nccl = false;
+  bool tries_nccl = false;  // even without an RDMA card
   auto operator<=>(const RouteChoice&) const = default;
 };
 RouteChoice routeChoiceOf(const std::string& gpu_direct);
@@ -57,6 +59,9 @@ struct GpuCounters {
   using Count = std::atomic<std::uint64_t>;
   std::array<Count, fault::kGpuRoutes> calls{};
   Count calls_within_host{0};
+  Count calls_over_nccl{0};
+  Count forwarded{0};
+  Count votes{0};
   Count batches{0};
   Count largest_batch{0};
   Count repeated{0};

@@ -74,6 +74,11 @@ class HostLink::Limits {
       if (watchdog.isHalfwayToExit()) throw selfTestTimeout(blocking_limit);
       return kLeastStartLimit;
     }
+    if (phase == Communicator::Phase::early_call) {
+      TORCH_CHECK(!watchdog.isHalfwayToExit(), "a sum has blocked the GPU for ",
+                  toSeconds(blocking_limit), " s while it waited for a late rank");
+      return blocking_limit;
+    }
     if (phase != Communicator::Phase::call) {
       const Duration limit =
           phase == Communicator::Phase::test_launch
@@ -101,7 +106,7 @@ HostLink::HostLink() : limits_(std::make_shared<Limits>()) {}
 
 void HostLink::enter(const Config& config, const std::weak_ptr<engine::Group>& group) {
   if (config.key == config_.key) return;
-  if (config.me != config_.me || (config.slices && !has_tested_slices_)) close();
+  if (config.me != config_.me || (config.slices && !has_tested_slices_ && !spans_hosts_)) close();
   config_ = config;
   limits_->enter(group, config.patience);
 }
@@ -113,13 +118,23 @@ void HostLink::describe(fault::HostBallot& ballot, c10::Device device) {
   ballot.may_start_nccl = backoff_.allows(steadyNow());
 }
 
+// Such a start needs the store, whose host may be gone for good.
+void HostLink::describe(fault::NcclRouteTrial::Facts& facts) const {
+  constexpr int kMostFailedSpans = 3;
+  facts.is_possible = facts.is_possible && failed_spans_ < kMostFailedSpans;
+  if (communicator_) facts.nccl_time = communicator_->testTime();
+}
+
 bool HostLink::pollStarted() {
   if (!communicator_) return false;
   try {
     if (communicator_->started().wait_for(0s) == std::future_status::ready) {
       communicator_->started().get();
-      self_test = SelfTest::passed;
-      return true;
+      failed_spans_ = 0;
+      if (!spans_hosts_) self_test = SelfTest::passed;
+      if (!communicator_->isClosed()) return true;
+      fail(communicator_->error(), false);
+      return false;
     }
     const Duration limit = std::max(kLeastStartLimit, config_.patience);
     TORCH_CHECK(steadyNow() < started_at_ + limit, "it did not start within ", toSeconds(limit),
@@ -127,6 +142,7 @@ bool HostLink::pollStarted() {
   } catch (const SelfTestFailed& error) {
     failed_test_ = error;
   } catch (const std::exception& error) {
+    failed_spans_ += spans_hosts_;
     fail(error.what(), false);
   }
   return false;
@@ -134,8 +150,9 @@ bool HostLink::pollStarted() {
 
 void HostLink::judgeSelfTest(bool undisturbed) {
   const SelfTestFailed error = *failed_test_;
-  const bool blames_hardware =
-      undisturbed && (error.is_wrong || ++self_test_timeouts >= kMostSelfTestTimeouts);
+  failed_spans_ += spans_hosts_;
+  const bool blames_hardware = undisturbed && !spans_hosts_ &&
+                               (error.is_wrong || ++self_test_timeouts >= kMostSelfTestTimeouts);
   fail(error.what(), blames_hardware && config_.name == "auto" && self_test == SelfTest::open);
 }
 
@@ -147,20 +164,25 @@ void HostLink::follow(const fault::HostPlan& plan, Seq vote, DeviceOp& op) {
   if (plan.step == fault::HostPlan::Step::close) close();
   if (plan.step != fault::HostPlan::Step::start) return;
   close();
-  const std::string key = config_.key + "-" + std::to_string(vote.value);
-  instance_ = {static_cast<std::uint32_t>(hashBytes(key)), fault::digestOf(plan.ranks)};
+  const std::uint32_t members = fault::digestOf(plan.ranks);
+  const std::string key = c10::str(config_.key, "-", members, "-", vote.value);
+  instance_ = {static_cast<std::uint32_t>(hashBytes(key)), members};
   started_at_ = steadyNow();
-  has_tested_slices_ = config_.slices;
-  const auto rank = (plan.ranks & ContributorSet::firstN(config_.me.value)).count();
-  communicator_ = std::make_shared<Communicator>(Communicator::Config{
-      [make = config_.make, name = config_.name, key, rank, size = plan.ranks.count()] {
-        return make(name, key, static_cast<int>(rank), static_cast<int>(size));
-      },
-      op.device(), op.staged().onDevice().numel(), config_.slices,
-      [limits = limits_, peers = plan.ranks, watchdog = op.watchdog()](Duration waited,
-                                                                       Communicator::Phase phase) {
-        return limits->require(peers, *watchdog, waited, phase);
-      }});
+  spans_hosts_ = !(plan.ranks - config_.local).empty();
+  has_tested_slices_ = config_.slices && !spans_hosts_;
+  const NcclRequest request{
+      .backend = config_.name,
+      .key = key,
+      .rank = static_cast<int>((plan.ranks & ContributorSet::firstN(config_.me.value)).count()),
+      .size = static_cast<int>(plan.ranks.count()),
+      .spans_hosts = spans_hosts_};
+  communicator_ = std::make_shared<Communicator>(
+      Communicator::Config{[make = config_.make, request] { return make(request); }, op.device(),
+                           op.staged().onDevice().numel(), has_tested_slices_, spans_hosts_,
+                           [limits = limits_, peers = plan.ranks, watchdog = op.watchdog()](
+                               Duration waited, Communicator::Phase phase) {
+                             return limits->require(peers, *watchdog, waited, phase);
+                           }});
 }
 
 std::shared_ptr<Communicator> HostLink::communicator() const {
@@ -183,7 +205,7 @@ std::optional<bool> HostLink::poll(HostCalls& calls, engine::Group& group, Durat
 bool HostLink::await(HostCalls& calls, engine::Group& group) {
   std::optional<bool> have_ended = false;
   while (have_ended == false) have_ended = poll(calls, group, kPeerCheckPeriod);
-  if (have_ended) last_warning_.clear();
+  if (have_ended) onSuccess();
   return have_ended.has_value();
 }
 
@@ -198,8 +220,8 @@ void HostLink::fail(const std::string& why, bool for_good) {
   if (for_good) self_test = SelfTest::failed;
   const std::string warning =
       (config_.name == "auto" ? "NCCL" : config_.name) +
-      " between the ranks of this host failed: " + why.substr(0, why.find('\n')) +
-      ". Tensors go through host memory " +
+      (spans_hosts_ ? " between the hosts" : " between the ranks of this host") +
+      " failed: " + why.substr(0, why.find('\n')) + ". Tensors go through host memory " +
       (for_good ? "from now on, which is slower" : "until it has restarted") +
       "; NCCL_DEBUG=WARN shows more";
   if (std::exchange(last_warning_, warning) != warning) config_.warn(warning);

@@ -36,4 +36,18 @@ bool HostSelfTest::givesRightSums() const {
   });
 }
 
+// The program's work can delay any one of the sums, so the fastest counts.
+Duration HostSelfTest::time() const {
+  constexpr int kTurns = 5;
+  const at::Tensor zeros =
+      at::zeros({kTimedBytes / 4}, at::TensorOptions(device).dtype(at::kFloat));
+  Duration best = Duration::max();
+  for (int turn = 0; turn < kTurns; ++turn) {
+    const auto began = std::chrono::steady_clock::now();
+    run(HostCollective::all_reduce, {zeros});
+    best = std::min<Duration>(best, std::chrono::steady_clock::now() - began);
+  }
+  return best;
+}
+
 }  // namespace papilio::pg

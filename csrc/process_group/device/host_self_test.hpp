@@ -8,6 +8,8 @@
 #include <functional>
 #include <vector>
 
+#include "core/time.hpp"
+
 namespace papilio::pg {
 
 enum class HostCollective : std::uint8_t { all_reduce, reduce_scatter, all_gather };
@@ -21,7 +23,10 @@ struct HostSelfTest {
   // Returns when the call has ended. The output is the first tensor.
   std::function<void(HostCollective, std::vector<at::Tensor>)> run;
 
+  static constexpr std::int64_t kTimedBytes = 32 << 20;
+
   bool givesRightSums() const;
+  Duration time() const;  // of a sum of kTimedBytes
 };
 
 }  // namespace papilio::pg

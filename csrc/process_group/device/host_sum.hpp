@@ -25,7 +25,7 @@ class HostSum {
   CallMemory& memory() const { return buffers_.memory(); }
   void scale(double times, double over);
   void deliver() {
-    op_.deliver([buffers = buffers_] { return buffers.result(1, 1); });
+    op_.deliver([buffers = buffers_] { return buffers.result(); });
   }
 
   // Only these slices of the values go to host memory.

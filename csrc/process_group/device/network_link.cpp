@@ -8,7 +8,9 @@
 #include <set>
 
 #include "core/hash.hpp"
+#include "process_group/device/gpu_hooks.hpp"
 #include "process_group/device/host_link.hpp"
+#include "slices/self_test.hpp"
 
 namespace papilio::pg {
 
@@ -49,9 +51,17 @@ void NetworkLink::describe(fault::HostBallot& ballot, c10::Device device) {
   ballot.lacks_kernels = lacks_kernels_;
   pollStarted();
   if (network_) ballot.network = instance_;
+  if (support != nullptr) has_card_ = support->has_card;
   if (support != nullptr && backoff_.allows(steadyNow())) {
     ballot.offers = static_cast<std::uint8_t>(support->routes & ~gpuCounters().demoted);
   }
+}
+
+void NetworkLink::describe(fault::NcclRouteTrial::Facts& facts) const {
+  facts.has_card = has_card_ || config_.choice.tries_nccl;
+  if (!tests_) return;
+  const Duration time = (*tests_)[indexOfRoute(fault::GpuRoute::tcp)].time;
+  facts.tcp_time = microsecondsPerMib(time, slices::timedBytes(network_->plan()));
 }
 
 const GpuSupport* NetworkLink::pollSupport(c10::Device device) {
@@ -155,6 +165,8 @@ std::string NetworkLink::obstacleTo(fault::GpuRoute route) const {
 void NetworkLink::onChosen(fault::GpuRoute route) {
   start_has_failed_ = false;
   if (std::exchange(announced_, route) == route) return;
+  if (const std::string& line = gpuHooks().shared_queue; !line.empty() && isNewToThisProcess(line))
+    config_.warn(line);
   std::string line = c10::str("GPU tensors cross the network by ", titleOfRoute(route));
   if (route != fault::GpuRoute::tcp && !obstacleToGpuDirect().empty()) {
     line += ", but over UCX's TCP, because there is no RDMA card";

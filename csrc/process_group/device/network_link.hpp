@@ -6,6 +6,7 @@
 
 #include <optional>
 
+#include "fault/nccl_route.hpp"
 #include "process_group/device/gpu_buffers.hpp"
 #include "process_group/device/gpu_support.hpp"
 #include "slices/network.hpp"
@@ -31,9 +32,11 @@ class NetworkLink {
   slices::Network* network() { return tests_ ? &*network_ : nullptr; }
   // That of the calls which a vote can open now.
   GpuBuffers::Layout layout() const {
-    return network_ ? network_->plan().nodeSize() : GpuBuffers::kWithinHost;
+    return network_ ? network_->plan().nodeSize() : GpuBuffers::kInPlace;
   }
   bool exists() const { return network_.has_value(); }
+  // Fills in what the hardware and the self-test say about NCCL as another route.
+  void describe(fault::NcclRouteTrial::Facts& facts) const;
   // Completes the slabs that the tested routes need, and enters the routes that have one.
   void reserve(fault::HostBallot& ballot, Slabs& slabs);
   static slices::Lease slabFor(fault::GpuRoute route, const Slabs& slabs);
@@ -57,6 +60,7 @@ class NetworkLink {
   std::optional<c10::Device> device_;
   std::shared_future<GpuSupport> support_;
   bool lacks_kernels_ = false;
+  bool has_card_ = false;
   std::optional<slices::Network> network_;
   fault::Instance instance_;
   std::optional<slices::Network::Tests> tests_;

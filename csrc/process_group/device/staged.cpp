@@ -22,8 +22,9 @@ void requireNoCapture(c10::Device device) {
   const c10::impl::VirtualGuardImpl guard(device.type());
   TORCH_CHECK_NOT_IMPLEMENTED(
       !compat::isCapturing(guard, guard.getStream(device)),
-      "papilio: a collective can not be captured in a graph (the current stream of ", device,
-      " is being captured): its data goes through the host; issue it outside of the graph");
+      "papilio: this collective can not be captured in a graph (the current stream of ", device,
+      " is being captured), because the host has to repeat it after a fault; issue it outside of "
+      "the graph, or in a group whose description marks it as sharded");
 }
 
 // torch copies none of its narrowest types, which have no meaning to it: as bytes it does.
@@ -101,16 +102,17 @@ Staged::Tensors Staged::hostsOf(Tensors tensors) const {
   return tensors;
 }
 
+Staged::Extent Staged::extentOf(const at::Tensor& tensor, bool written) {
+  if (tensor.numel() == 0) return {0, 0, written};
+  const auto start = reinterpret_cast<std::uintptr_t>(tensor.const_data_ptr());
+  const auto bytes =
+      at::detail::computeStorageNbytes(tensor.sizes(), tensor.strides(), tensor.itemsize());
+  return {start, start + bytes, written};
+}
+
 std::vector<Staged::Extent> Staged::extents() const {
   std::vector<Extent> out;
-  for (const Pair& pair : pairs_) {
-    const at::Tensor& tensor = pair.tensor;
-    if (tensor.numel() == 0) continue;
-    const auto start = reinterpret_cast<std::uintptr_t>(tensor.const_data_ptr());
-    const auto bytes =
-        at::detail::computeStorageNbytes(tensor.sizes(), tensor.strides(), tensor.itemsize());
-    out.push_back({start, start + bytes, pair.out});
-  }
+  for (const Pair& pair : pairs_) out.push_back(extentOf(pair.tensor, pair.out));
   return out;
 }
 

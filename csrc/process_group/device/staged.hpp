@@ -50,6 +50,7 @@ class Staged {
     bool written;
   };
   std::vector<Extent> extents() const;
+  static Extent extentOf(const at::Tensor& tensor, bool written);
 
   // Enqueued on the current stream of the device, if there is one.
   void copyIn() const;

@@ -30,6 +30,16 @@ std::pair<c10::Stream, c10::Stream> streamsOf(c10::Device device) {
 c10::Stream inboundStream(c10::Device device) { return streamsOf(device).first; }
 c10::Stream outboundStream(c10::Device device) { return streamsOf(device).second; }
 
+// torch hands out a fixed number of streams in turn.
+c10::Stream takeStream(c10::Device device) {
+  const auto [inbound, outbound] = streamsOf(device);
+  const c10::impl::VirtualGuardImpl guard(device.type());
+  while (true) {
+    const c10::Stream stream = guard.getStreamFromGlobalPool(device, /*isHighPriority=*/true);
+    if (stream != inbound && stream != outbound) return stream;
+  }
+}
+
 void adoptDevice(c10::Device device) {
   thread_local std::optional<c10::Device> adopted;
   if (std::exchange(adopted, device) == device) return;

@@ -12,6 +12,8 @@ namespace papilio::pg {
 // device, so that both of its copy engines can run.
 c10::Stream inboundStream(c10::Device device);
 c10::Stream outboundStream(c10::Device device);
+// Another stream, for work that does wait.
+c10::Stream takeStream(c10::Device device);
 
 // For Papilio's own threads. A new thread's device is 0, where any CUDA call would create a
 // context. Its calls must also not break a graph that another thread is capturing.

@@ -27,6 +27,8 @@ namespace {
 constexpr Duration kWatchPeriod = 100ms;
 constexpr Duration kExitGrace = 500ms;
 
+std::atomic<Duration> least_limit{};
+
 // The thread that waits for the device may hold the interpreter lock for ever.
 Duration ownNcclTimeout() {
   if (!gpuHooks().nccl_timeout) return {};
@@ -39,19 +41,29 @@ Duration ownNcclTimeout() {
 
 }  // namespace
 
-void exitForDevice(c10::Device device, const std::string& why) {
+void exitBecause(const std::string& why) {
   static std::atomic<bool> exiting{false};
   if (!exiting.exchange(true)) {
     const char* rank = std::getenv("RANK");
-    std::fprintf(stderr,
-                 "papilio: rank %s exits, because its GPU %s %s. The other ranks continue; restart "
-                 "this one, as `papilio run --restarts K` does. If it happens again, check the "
-                 "program's kernels and memory use, and `dmesg` for Xid errors\n",
-                 rank != nullptr ? rank : "?", device.str().c_str(), why.c_str());
+    std::fprintf(stderr, "papilio: rank %s exits, because %s\n", rank != nullptr ? rank : "?",
+                 why.c_str());
     if (gpuHooks().before_exit) std::thread(gpuHooks().before_exit).detach();
   }
   std::this_thread::sleep_for(kExitGrace);
   _exit(1);  // the handlers of exit() would call CUDA
+}
+
+void exitForDevice(c10::Device device, const std::string& why) {
+  exitBecause(c10::str("its GPU ", device, " ", why,
+                       ". The other ranks continue; restart this one, as `papilio run --restarts "
+                       "K` does. If it happens again, check the program's kernels and memory use, "
+                       "and `dmesg` for Xid errors"));
+}
+
+void allowStreamsToWait(Duration limit) {
+  for (Duration before = least_limit; before < limit;) {
+    if (least_limit.compare_exchange_weak(before, limit)) return;
+  }
 }
 
 // A CUDA call can block behind a kernel that never ends, so the thread that keeps time makes none.
@@ -88,7 +100,7 @@ struct Watchdog::State : std::enable_shared_from_this<State> {
       for (Wait& wait : waits) wait.spent += kWatchPeriod;
       if (std::ranges::none_of(waits, overdue)) continue;
       lock.unlock();
-      const Duration longer = ownNcclTimeout();
+      const Duration longer = std::max(ownNcclTimeout(), least_limit.load());
       lock.lock();
       for (Wait& wait : waits) {
         wait.limit = std::max(wait.limit, longer);

@@ -38,7 +38,11 @@ class Watchdog {
   const std::shared_ptr<State> state_;
 };
 
+// From now on, a stream may wait so long for a peer, so no shorter wait ends the process.
+void allowStreamsToWait(Duration limit);
+
 // The program gets a moment to print an exception of its own.
+[[noreturn]] void exitBecause(const std::string& why);
 [[noreturn]] void exitForDevice(c10::Device device, const std::string& why);
 
 }  // namespace papilio::pg

@@ -7,6 +7,7 @@
 #include "control/control_plane.hpp"
 #include "core/hash.hpp"
 #include "process_group/device/gpu_averager.hpp"
+#include "process_group/forwarding/forwarder.hpp"
 
 namespace papilio::pg {
 
@@ -15,28 +16,62 @@ namespace {
 // Without NCCL, the two votes cost more than the CPU's work on a smaller tensor.
 constexpr std::uint64_t kLeastKernelBytes = 1 << 20;
 
-// Decides how the group averages device tensors. On the internet the links take far longer than
-// staging, and each vote would cost a round trip.
+// On the internet the links take far longer than staging, and each vote would cost a round trip.
+bool mayUseGpus(const engine::GroupConfig& group) {
+  if (group.places.empty() || !group.options.miners.empty() || group.options.internet) return false;
+  const ContributorSet present = ContributorSet::firstN(group.size) - group.absent;
+  return std::ranges::all_of(
+      present.ranks(), [&](Rank rank) { return control::seesGpu(group.records[rank.value]); });
+}
+
+bool wantsNccl(const Settings& settings) {
+  return (settings.host_backend == "auto" && settings.hierarchy != "off") ||
+         settings.namesHostBackend();
+}
+
+// NCCL does not encrypt, and other backends serve only the sums within a host.
+bool mayNcclServeAll(const Settings& settings, const engine::GroupConfig& group) {
+  return wantsNccl(settings) && !control::linkUseOf(group.records).any &&
+         (!settings.namesHostBackend() || settings.host_backend.starts_with("nccl"));
+}
+
+// Identifies the group, its view and its processes.
+std::string keyOf(const engine::GroupConfig& group) {
+  std::uint64_t hash = hashCombine(group.id.value, group.view.value);
+  for (const Rank rank : (ContributorSet::firstN(group.size) - group.absent).ranks()) {
+    hash = hashCombine(hash, hashBytes(group.records[rank.value]));
+  }
+  return std::to_string(hash);
+}
+
+std::optional<Forwarder::Config> forwardingOf(const GroupSpec& spec,
+                                              const engine::GroupConfig& group) {
+  if (!mayUseGpus(group) || !group.absent.empty() || !mayNcclServeAll(spec.settings, group))
+    return std::nullopt;
+  return Forwarder::Config{spec.name,
+                           spec.settings.host_backend,
+                           keyOf(group),
+                           group.rank,
+                           group.places,
+                           group.options.weight,
+                           group.options.patience,
+                           spec.listeners.make_nccl,
+                           spec.listeners.reaches_store};
+}
+
+// Decides how the group averages device tensors.
 void chooseGpuPath(const Process& process, const GroupSpec& spec, const engine::GroupConfig& group,
                    const ActiveGroup* previous, ActiveGroup& active) {
   const Settings& settings = spec.settings;
-  if (group.places.empty() || !group.options.miners.empty() || group.options.internet) return;
+  if (!mayUseGpus(group)) return;
   fault::GpuRules rules{{group.places, group.absent}};
   const ContributorSet present = ContributorSet::firstN(group.size) - group.absent;
-  const ContributorSet local = rules.hosts.with(group.rank);
-  std::uint64_t hash = hashCombine(group.id.value, group.view.value);
   std::set<std::uint32_t> hosts;
-  for (const Rank rank : present.ranks()) {
-    if (!control::seesGpu(group.records[rank.value])) return;
-    if (local.contains(rank)) hash = hashCombine(hash, hashBytes(group.records[rank.value]));
-    hosts.insert(group.places[rank.value]);
-  }
+  for (const Rank rank : present.ranks()) hosts.insert(group.places[rank.value]);
   if (present.count() < 2) return;
   const bool only_host = hosts.size() == 1;
   const bool forced = settings.gpu_direct == "on";
-  const bool wants_nccl = (settings.host_backend == "auto" && settings.hierarchy != "off") ||
-                          settings.namesHostBackend();
-  const bool uses_nccl = wants_nccl && (only_host || group.options.hierarchical);
+  const bool uses_nccl = wantsNccl(settings) && (only_host || group.options.hierarchical);
   rules.flat = forced || (settings.hierarchy == "off" && !only_host);
   rules.kernels = group.options.codec == Codec::raw && !control::linkUseOf(group.records).any &&
                   (rules.flat || !only_host);
@@ -53,14 +88,15 @@ void chooseGpuPath(const Process& process, const GroupSpec& spec, const engine::
   active.topology.host_backend = uses_nccl;
   if (without_nccl) active.topology.min_kernel_bytes = forced ? 1 : kLeastKernelBytes;
   active.averager = std::make_shared<GpuAverager>(
-      GpuAverager::Config{{settings.host_backend, std::to_string(hash), group.rank, patience,
-                           rules.kernels && !only_host, spec.listeners.make_host_backend,
-                           logger(engine::LogLevel::warn)},
-                          {group.rank, patience, routeChoiceOf(settings.gpu_direct),
-                           logger(engine::LogLevel::info), logger(engine::LogLevel::warn)},
-                          uses_nccl,
-                          rules,
-                          group.options},
+      GpuAverager::Config{
+          {settings.host_backend, keyOf(group), group.rank, rules.hosts.with(group.rank), patience,
+           rules.kernels && !only_host, spec.listeners.make_nccl, logger(engine::LogLevel::warn)},
+          {group.rank, patience, routeChoiceOf(settings.gpu_direct), logger(engine::LogLevel::info),
+           logger(engine::LogLevel::warn)},
+          uses_nccl,
+          rules.kernels && !only_host && !forced && mayNcclServeAll(settings, group),
+          rules,
+          group.options},
       previous != nullptr ? previous->averager.get() : nullptr);
 }
 
@@ -141,7 +177,9 @@ ActiveGroup openGroup(Process& process, const GroupSpec& spec, const Rendezvous&
     if (next) next(event);
   };
   chooseGpuPath(process, spec, config, previous, out);
+  auto forwarding = forwardingOf(spec, config);
   out.group = process.engine().createGroup(std::move(config));
+  if (forwarding) out.forwarder = std::make_shared<Forwarder>(std::move(*forwarding), out.group);
   return out;
 }
 

@@ -5,6 +5,7 @@
 #include <memory>
 
 #include "process_group/collectives/strict_requests.hpp"
+#include "process_group/device/nccl_request.hpp"
 #include "process_group/membership/rendezvous.hpp"
 #include "process_group/options.hpp"
 #include "process_group/process.hpp"
@@ -14,16 +15,15 @@ namespace papilio::pg {
 using Millis = std::chrono::milliseconds;
 
 class BackendPapilio;
+class Forwarder;
 class GpuAverager;
 // What a group tells its creator, and asks of it. All may be empty.
 struct Listeners {
   std::function<void(const std::string& group, const fault::Event&)> on_event;  // callback threads
   // A group was made from this one (split, shrink, merge); in the thread that made it.
   std::function<void(const c10::intrusive_ptr<BackendPapilio>&)> on_group;
-  // A backend of that name for ranks of this host, which know each other by `key`.
-  std::function<c10::intrusive_ptr<c10d::Backend>(const std::string& name, const std::string& key,
-                                                  int rank, int size)>
-      make_host_backend;
+  MakeNccl make_nccl;
+  std::function<bool()> reaches_store;  // the one at which make_nccl lets hosts meet
 };
 
 // What stays the same when the members of a process group change.
@@ -31,6 +31,7 @@ struct GroupSpec {
   std::string name;
   Settings settings;
   Listeners listeners;
+  bool replaces_nccl = false;  // the script has asked for NCCL
 };
 
 // What a collective needs to know of the current members. A change of members replaces all of it.
@@ -39,6 +40,7 @@ struct ActiveGroup {
   Topology topology;
   bool internet = false;                  // see fault::GroupOptions
   std::shared_ptr<GpuAverager> averager;  // null if device tensors are always staged
+  std::shared_ptr<Forwarder> forwarder;   // null if no call can go straight to NCCL
   std::shared_ptr<CallbackThreads> callbacks;
   std::shared_ptr<engine::Group> group;
   // The rank that has sent different results to different ranks, or -1.

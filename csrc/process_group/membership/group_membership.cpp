@@ -248,7 +248,7 @@ std::shared_ptr<Process> GroupMembership::shutdown() {
   }
   // Without the lock, so that abort() can end it: the others may need a while for the last data.
   if (const auto last = current()) last->group->leave();
-  c10::intrusive_ptr<c10d::Store> store;  // is destroyed without the lock
+  SharedStore store;  // is destroyed without the lock
   std::lock_guard lock(state_mutex_);
   store.swap(store_);
   return std::exchange(process_, nullptr);
@@ -318,10 +318,10 @@ std::pair<std::size_t, std::size_t> GroupMembership::meetMembers(
 
 c10::intrusive_ptr<c10d::Store> GroupMembership::store() const {
   std::lock_guard lock(state_mutex_);
-  return store_;
+  return store_ ? *store_ : nullptr;
 }
 
-void GroupMembership::keepStore(c10::intrusive_ptr<c10d::Store> store) {
+void GroupMembership::keepStore(SharedStore store) {
   std::lock_guard lock(state_mutex_);
   store_ = std::move(store);
 }

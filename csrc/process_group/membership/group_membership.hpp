@@ -21,6 +21,9 @@ enum class Standing : std::uint8_t {
   alone,
 };
 
+// A weak reference to it does not delay the store's destructor, as one of torch's would.
+using SharedStore = std::shared_ptr<const c10::intrusive_ptr<c10d::Store>>;
+
 // Thread-safe, but members must not change while another thread issues a collective.
 class GroupMembership {
  public:
@@ -81,7 +84,7 @@ class GroupMembership {
   std::pair<std::size_t, std::size_t> meetMembers(const std::vector<std::string>& records);
   // The store that the group met at, until shutdown(); null for a group that met at none.
   c10::intrusive_ptr<c10d::Store> store() const;
-  void keepStore(c10::intrusive_ptr<c10d::Store> store);
+  void keepStore(SharedStore store);
 
   // A group of this process that is open, for onlookers; any thread. Before its first
   // reconfigure() it has no `group`.
@@ -122,7 +125,7 @@ class GroupMembership {
 
   mutable std::mutex state_mutex_;  // guards the following
   std::shared_ptr<Process> process_;
-  c10::intrusive_ptr<c10d::Store> store_;
+  SharedStore store_;
   std::shared_ptr<const ActiveGroup> active_;
   std::shared_ptr<engine::Group> forming_;  // of a change under way, so that abort() reaches it
   Ring ring_;

@@ -250,6 +250,7 @@ void bindMembership(
       .def(
           "_excuse", [](Backend& b, double seconds) { b.group()->excuse(fromSeconds(seconds)); },
           Unlocked())
+      .def("_with_own_order", &Backend::withOwnOrder, Unlocked())
       .def("_subgroup", &subgroup, py::arg("name"), py::arg("view"), py::arg("rank"))
       .def_property_readonly("_is_sharded",
                              [](Backend& b) { return describesSharding(b.getGroupDesc()); })

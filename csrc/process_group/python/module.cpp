@@ -105,7 +105,7 @@ std::shared_ptr<py::object> shared(const py::object& object) {
 }
 
 Listeners listenersOf(const py::object& on_event, const py::object& on_group,
-                      const py::object& make_host_backend) {
+                      const py::object& make_nccl, const SharedStore& store) {
   Listeners out;
   if (!on_event.is_none()) {
     out.on_event = [callable = shared(on_event)](const std::string& group,
@@ -125,26 +125,41 @@ Listeners listenersOf(const py::object& on_event, const py::object& on_group,
       (*callable)(group);
     };
   }
-  if (!make_host_backend.is_none()) {
-    out.make_host_backend = [callable = shared(make_host_backend)](const std::string& name,
-                                                                   const std::string& key, int rank,
-                                                                   int size) {
-      py::gil_scoped_acquire gil;
-      return (*callable)(name, key, rank, size).cast<c10::intrusive_ptr<c10d::Backend>>();
-    };
-  }
+  // The store may live in this process, and has to end with the group that met at it.
+  const std::weak_ptr weak = store;
+  out.make_nccl = [callable = shared(make_nccl), weak](const NcclRequest& request) {
+    const auto meeting_place = request.spans_hosts ? weak.lock() : nullptr;
+    TORCH_CHECK(meeting_place || !request.spans_hosts, "the group's store has ended");
+    py::gil_scoped_acquire gil;
+    return (*callable)(request.backend, request.key, request.rank, request.size,
+                       meeting_place ? py::cast(*meeting_place) : py::none(), request.timeout)
+        .cast<c10::intrusive_ptr<c10d::Backend>>();
+  };
+  out.reaches_store = [weak] {
+    try {
+      const auto alive = weak.lock();
+      if (alive) (*alive)->check({"papilio"});
+      return alive != nullptr;
+    } catch (const std::exception&) {
+      return false;
+    }
+  };
   return out;
 }
 
-c10::intrusive_ptr<BackendPapilio> create(
-    const c10::intrusive_ptr<c10d::Store>& store, int rank, int size, const std::string& name,
-    const Settings& settings, std::chrono::milliseconds timeout, bool deferred, bool rejoin,
-    const py::object& on_event, const py::object& on_group, const py::object& make_host_backend) {
-  auto listeners = listenersOf(on_event, on_group, make_host_backend);
+c10::intrusive_ptr<BackendPapilio> create(const c10::intrusive_ptr<c10d::Store>& store, int rank,
+                                          int size, const std::string& name,
+                                          const Settings& settings,
+                                          std::chrono::milliseconds timeout, bool deferred,
+                                          bool rejoin, const py::object& on_event,
+                                          const py::object& on_group, const py::object& make_nccl,
+                                          bool replaces_nccl) {
+  const auto kept = std::make_shared<SharedStore::element_type>(store);
+  const GroupSpec spec{name, settings, listenersOf(on_event, on_group, make_nccl, kept),
+                       replaces_nccl};
   py::gil_scoped_release unlocked;
-  auto backend = BackendPapilio::atStore(*store, rank, size, {name, settings, std::move(listeners)},
-                                         timeout, deferred, rejoin);
-  backend->members().keepStore(store);
+  auto backend = BackendPapilio::atStore(*store, rank, size, spec, timeout, deferred, rejoin);
+  backend->members().keepStore(kept);
   return backend;
 }
 
@@ -294,14 +309,16 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
   m.def("seconds_waited", [] { return toSeconds(timeWaitedByThread()); });
   m.def("create", &create, py::arg("store"), py::arg("rank"), py::arg("size"), py::arg("name"),
         py::arg("settings"), py::arg("timeout"), py::arg("deferred"), py::arg("rejoin"),
-        py::arg("on_event"), py::arg("on_group"), py::arg("make_host_backend"));
+        py::arg("on_event"), py::arg("on_group"), py::arg("make_nccl"), py::arg("replaces_nccl"));
   m.def("work_report", [](const c10::intrusive_ptr<c10d::Work>& work) -> py::object {
     if (const auto* done = dynamic_cast<const WorkDone*>(work.get())) {
       return toDict(done->report(), done->mode());
     }
     const auto* ours = dynamic_cast<const WorkPapilio*>(work.get());
     if (ours == nullptr) {
-      throw py::type_error("papilio.report() needs a Work that papilio returned");
+      throw py::type_error(
+          "papilio.report() needs a Work that papilio returned; a call that is forwarded to NCCL "
+          "has no report");
     }
     const auto report = ours->report();
     return report ? py::object(toDict(*report, ours->mode())) : py::object(py::none());

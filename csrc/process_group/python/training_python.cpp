@@ -62,12 +62,16 @@ std::vector<std::vector<at::Tensor>> bucketParameters(const c10d::Reducer& reduc
 
 // The hooks live as long as the process, and so does their module.
 void setGpuHooks(bool sees_gpu, py::handle module, std::vector<std::string> nvrtc,
-                 std::string cache, std::string route) {
+                 std::string cache, std::string route, std::string shared_queue) {
   gpuHooks() = {
       sees_gpu,
       [module](const std::string& backend, c10::Device device) {
         const py::gil_scoped_acquire gil;
         return module.attr("identify")(backend, device.index()).cast<std::uint64_t>();
+      },
+      [module] {
+        const py::gil_scoped_acquire gil;
+        return module.attr("has_nccl_groups")().cast<bool>();
       },
       [module] {
         const py::gil_scoped_acquire gil;
@@ -79,6 +83,7 @@ void setGpuHooks(bool sees_gpu, py::handle module, std::vector<std::string> nvrt
       },
       {std::move(nvrtc), std::move(cache)},
       std::move(route),
+      std::move(shared_queue),
   };
 }
 
@@ -135,6 +140,7 @@ void bindTraining(
   m.def("try_gpu_direct", &tryGpuDirect, Unlocked());
   m.def("set_obstacle_of_trial", &setObstacleOfTrial);
   m.def("obstacle_to_gpu_direct", &obstacleToGpuDirect, Unlocked());
+  m.def("await_gpu_calls", &BackendPapilio::awaitGpuCalls, Unlocked());
   m.def("exit_for_device", &exitForDevice, Unlocked());
   m.def("device_caught_up", [] { return toSeconds(deviceCaughtUp().load().time_since_epoch()); });
   backend.def("_watch_device", &BackendPapilio::watchDevice, Unlocked());

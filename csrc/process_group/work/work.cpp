@@ -200,6 +200,7 @@ std::exception_ptr WorkPapilio::exception() const {
 }
 
 void WorkPapilio::cancelAndWait(const std::string& why) {
+  if (device_) device_->cancel();
   std::shared_ptr<engine::Group> group;
   Seq seq;
   {
@@ -288,6 +289,7 @@ void WorkPapilio::synchronize() {
 }
 
 void WorkPapilio::abort() {
+  if (device_) device_->cancel();
   std::shared_ptr<engine::Group> group;
   {
     std::lock_guard lock(mutex_);

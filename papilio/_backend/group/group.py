@@ -2,7 +2,7 @@
 
 import contextlib
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, overload
 
 import numpy as np
@@ -64,6 +64,12 @@ def _unpadded(rows: dict[int, np.ndarray], sizes: dict[int, int]) -> dict[int, b
     return {rank: row[: sizes.get(rank, 0)].tobytes() for rank, row in rows.items()}
 
 
+class SecondOrder(NamedTuple):
+    """The group's CPU tensors have a backend of their own, which a job's members cannot follow."""
+
+    merge: Callable[[], None]
+
+
 class Group:
     """A handle. All handles of one backend are equal, and share the parts that one has kept."""
 
@@ -85,7 +91,8 @@ class Group:
         native = _native.load()
         if isinstance(group, native.Backend):
             return Group(group)
-        for device in group._device_types:
+        # The CPU may have a second backend; see runtime/_like_nccl.py.
+        for device in sorted(group._device_types, key=lambda one: one.type == "cpu"):
             try:
                 backend = group._get_backend(device)
             except RuntimeError:
@@ -404,6 +411,9 @@ class Group:
 
     def train_alone(self, replicas: bool) -> None:
         """An evicted rank then runs its collectives alone instead of raising an error."""
+        if second := self.find(SecondOrder):
+            self.discard(SecondOrder)
+            second.merge()
         self.backend._train_alone(replicas)
 
     def count_alone(self) -> None:

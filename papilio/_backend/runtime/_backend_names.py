@@ -32,6 +32,11 @@ def remember(group_name: str, backend: str, is_default: bool) -> None:
         _requested[group_name] = backend
 
 
+def requested(group_name: str) -> str:
+    """Empty unless the launcher replaces backends."""
+    return _requested.get(group_name, _requested.get(_DEFAULT_GROUP, ""))
+
+
 def _name_for(package: str, group: Any, real_name: str) -> str:
     if "papilio" not in real_name or package in _SEE_THE_REAL_NAME:
         return real_name

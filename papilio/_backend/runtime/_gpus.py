@@ -30,6 +30,7 @@ def install() -> None:
         _kernels.nvrtc_libraries() if sees_gpu else [],
         _kernels.cache_folder() if sees_gpu else "",
         _forced_route(),
+        (shared_queue() or "") if os.environ.get("LOCAL_RANK", "0") == "0" else "",
     )
     if sees_gpu:
         _nccl_environment.add_variables()
@@ -37,28 +38,26 @@ def install() -> None:
 
 def before_group(gpu_direct: str) -> None:
     """Call it for each group whose tensors could take the GPUs' own path."""
-    if torch.cuda.device_count() == 0:
-        return
-    if problem := shared_queue():
-        _say_once(problem)
-    _gpu_trial.prepare(gpu_direct, _forced_route())
+    if torch.cuda.device_count() > 0:
+        _gpu_trial.prepare(gpu_direct, _forced_route().replace("fastest", "auto"))
 
 
 def shared_queue() -> str | None:
-    """Papilio submits its work when a bucket is ready, which is behind the queued backward pass."""
+    """The slices are submitted when a bucket is ready, which is behind the queued backward pass."""
     if os.environ.get("CUDA_DEVICE_MAX_CONNECTIONS", "").strip() != "1":
         return None
     return (
         "CUDA_DEVICE_MAX_CONNECTIONS=1 gives all streams of a GPU one queue, so Papilio's "
-        "all-reduces cannot overlap with the backward pass; unset it, or set it to 8"
+        "all-reduces between hosts cannot overlap with the backward pass; unset it, or set it to 8"
     )
 
 
 def _forced_route() -> str:
     route = os.environ.get("PAPILIO_GPU_ROUTE", "").strip().lower() or "auto"
-    if route not in ("auto", "tcp", "rdma", "direct"):
+    if route not in ("auto", "fastest", "tcp", "rdma", "direct", "nccl"):
         raise ValueError(
-            f"papilio: PAPILIO_GPU_ROUTE={route!r} is not allowed; use auto, tcp, rdma or direct"
+            f"papilio: PAPILIO_GPU_ROUTE={route!r} is not allowed; use auto, fastest, tcp, rdma, "
+            "direct or nccl"
         )
     return route
 
@@ -76,13 +75,11 @@ def identify(host_backend: str, index: int) -> int:
     if not dist.is_nccl_available():
         _say_once("this torch has no NCCL, so GPU tensors go through host memory")
         return 0
-    if host_backend == "auto" and _nccl_groups.of_program():
-        _say_once(
-            "GPU tensors go through host memory, because the program's own NCCL groups could block "
-            "Papilio's. If they never run during an all-reduce, set host_backend='nccl'"
-        )
-        return 0
     return _number_of(index)
+
+
+def has_nccl_groups() -> bool:
+    return bool(_nccl_groups.of_program())
 
 
 @functools.cache

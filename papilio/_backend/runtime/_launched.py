@@ -18,7 +18,14 @@ from torch.optim.optimizer import (
 
 from papilio import _environment, _native, _torch_compat
 from papilio._backend.group.group import OWN_GROUPS, Group
-from papilio._backend.runtime import _backend_names, _heartbeat, _notes, _step_table, _supervisor
+from papilio._backend.runtime import (
+    _backend_names,
+    _heartbeat,
+    _like_nccl,
+    _notes,
+    _step_table,
+    _supervisor,
+)
 from papilio._backend.runtime._notes import Note
 from papilio._backend.runtime._step_table import StepTable
 from papilio._options import Options, log
@@ -148,6 +155,7 @@ def _on_new_group(given: dict[str, Any]) -> None:
     is_default = not given["global_ranks_in_group"]
     if _environment.text(BACKEND):
         _backend_names.remember(given["group_name"], str(given["backend"]), is_default)
+        _like_nccl.remember(given, is_own)
     if _environment.text(BACKEND) and not is_own and given["backend"] not in ("papilio", "fake"):
         given["backend"] = torch.distributed.Backend("papilio")
         if not isinstance(given.get("backend_options"), Options):
@@ -165,5 +173,6 @@ def install() -> None:
     """Does nothing unless the launcher has asked for it."""
     if _environment.text(BACKEND):
         _backend_names.install()
+        _like_nccl.install()
     if _environment.text(BACKEND) or _environment.text(_step_table.VARIABLE):
-        _torch_compat.edit_new_groups(_on_new_group)
+        _torch_compat.edit_new_groups(_on_new_group, _like_nccl.separate_orders)

@@ -63,18 +63,27 @@ def add_variables() -> None:
 
 
 @contextlib.contextmanager
-def for_papilio() -> Iterator[None]:
+def _overriding(values: dict[str, str]) -> Iterator[None]:
     """Restores torch's variables afterwards, so the program's own groups keep their watchdog."""
     with _lock:
-        # NVIDIA does not support an abort and restart with NVLink SHARP. NCCL reads this variable
-        # once per process, at a moment of its own choice, so it stays set.
-        if not os.environ.get(_MULTICAST):
-            _put(_MULTICAST, "0")
-        before = {name: _get(name) or default for name, (default, _) in _OF_TORCH.items()}
-        for name, (_, value) in _OF_TORCH.items():
+        before = {name: _get(name) or _OF_TORCH[name][0] for name in values}
+        for name, value in values.items():
             _put(name, value)
         try:
             yield
         finally:
             for name, value in before.items():
                 _put(name, value)
+
+
+def for_papilio() -> contextlib.AbstractContextManager[None]:
+    # NVIDIA does not support an abort and restart with NVLink SHARP. NCCL reads this variable once
+    # per process, at a moment of its own choice, so it stays set.
+    if not os.environ.get(_MULTICAST):
+        _put(_MULTICAST, "0")
+    return _overriding({name: value for name, (_, value) in _OF_TORCH.items()})
+
+
+def for_forwarding() -> contextlib.AbstractContextManager[None]:
+    """After an error, torch ends the process without an abort, which would release wrong data."""
+    return _overriding({"TORCH_NCCL_ASYNC_ERROR_HANDLING": "3"})

@@ -33,10 +33,11 @@ _HEADROOM = 6 << 20  # bytes of a nearly full GPU
 
 
 def gpu_calls() -> collections.Counter[str]:
-    """The all-reduces that Papilio has completed on the GPU, by route."""
+    """The calls that Papilio has kept on the GPU, by route."""
     if dist.get_backend() != "papilio":
         return collections.Counter()
-    return collections.Counter(papilio.stats().get("gpu", {}).get("calls", {}))
+    counts = papilio.stats().get("gpu", {})
+    return collections.Counter(counts.get("calls", {}), forwarded=counts.get("forwarded", 0))
 
 
 def _anybody(condition: bool) -> bool:

@@ -10,6 +10,8 @@ ROUTES = {
     "rdma": "pinned RDMA",
     "direct": "GPU-direct",
     "within_host": "NCCL",
+    "nccl": "NCCL between hosts",
+    "forwarded": "forwarded",
     "staged": "staged",
 }
 # With these, the ranks of one host take the path that ranks of different hosts take.

@@ -1,6 +1,7 @@
 """The counts of `make gpu-costs` meet their targets."""
 
 import gpu_costs
+import gpu_costs_beside_nccl
 import gpu_costs_rows
 import pytest
 import tiers
@@ -14,6 +15,7 @@ def buckets_on_two_hosts():
 
 MEASUREMENTS = list(gpu_costs.MEASUREMENTS)
 CHEAP = [gpu_costs.one_host, gpu_costs.synchronizations, gpu_costs.launches]
+CHEAP += [gpu_costs_beside_nccl.sharded_steps, gpu_costs_beside_nccl.ddp_steps]
 if 2 in HOST_COUNTS:
     MEASUREMENTS += [buckets_on_two_hosts, gpu_costs_rows.gpu_direct]
     CHEAP += [buckets_on_two_hosts]

@@ -97,20 +97,6 @@ TEST_F(HostVote, TheSlicesOfAHostCoverEveryElementOnce) {
   }
 }
 
-TEST(VoteSchedule, UselessVotesBecomeRareAndAUsefulOneResetsThat) {
-  VoteSchedule schedule;
-  const auto skipsAfter = [&](bool worth) {
-    schedule.onVote(worth);
-    int skips = 0;
-    for (; !schedule.due(); ++skips) schedule.skip();
-    return skips;
-  };
-  for (const int skips : {0, 1, 3, 7, 15, 31, 63, 127, 255, 255})
-    EXPECT_EQ(skipsAfter(false), skips);
-  EXPECT_EQ(skipsAfter(true), 0);
-  EXPECT_EQ(skipsAfter(false), 0);
-}
-
 TEST(RestartBackoff, GrowsToALimitAndIsForgotten) {
   RestartBackoff backoff;
   Time now{};
