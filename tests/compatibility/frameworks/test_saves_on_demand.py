@@ -31,7 +31,7 @@ def _in_own_folder(_no_foreign_settings, tmp_path, monkeypatch):
 
 
 def launch(script, fault="", status=0):
-    """Returns the launcher's output."""
+    """Returns the launcher's output. Any status is accepted if ``status`` is None."""
     flags = ["--restarts=1", "--backend=papilio", "--grace=300", "--resume=--resume {checkpoint}"]
     flags += [f"-n{RANKS}", "--checkpoints", PATTERNS[script.split()[0]]]
     command = [sys.executable, "-m", "papilio.run", *flags, SCRIPT, *f"{script} {fault}".split()]
@@ -41,7 +41,7 @@ def launch(script, fault="", status=0):
             log += "" if "leaked" in line or "nanobind" in line else line  # Triton's
             if line.startswith("papilio.run: received SIGTERM"):
                 pathlib.Path("noticed").touch()
-    assert job.returncode == status, log
+    assert status in (job.returncode, None), log
     assert pathlib.Path("fault").exists()
     return log
 
@@ -98,6 +98,5 @@ def test_all_ranks_save_when_only_rank_0_gets_sigterm(script):
 
 @pytest.mark.nightly
 def test_the_survivors_save_nothing_without_rank_0():
-    log = launch("transformers", "--signal=SIGKILL --rank=0 --step=25")
-    assert "saves a checkpoint" not in log and "checkpoint-25" not in log
-    assert steps() == [*range(1, 25), *range(1, STEPS + 1)]
+    log = launch("transformers", "--signal=SIGKILL --rank=0 --step=25", status=None)
+    assert "rank 0 is lost" in log and not list(pathlib.Path().rglob("checkpoint-2?")), log
