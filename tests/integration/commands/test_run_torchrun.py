@@ -79,6 +79,8 @@ def test_a_restart_keeps_the_logs_of_all_ranks(launch, tmp_path):  # noqa: F811
     body = """
     count = os.environ["TORCHELASTIC_RESTART_COUNT"]
     print("start", count, "of", rank)
+    mark(f"{count}-{rank}")
+    wait_for(lambda: seen(f"{count}-{1 - rank}"))
     if count == "0": sys.exit(1)
     """
     flags = ["-n2", "--restarts=1", "--redirects=1", f"--log-dir={tmp_path}/logs"]
