@@ -31,6 +31,7 @@ TRANSPORT_INTERFACES = {
 VALUES = {"fault/options.hpp", "fault/report.hpp"}
 MEMBERSHIP = {f"fault/membership/{name}.hpp" for name in ("admission", "rules", "stragglers")}
 MEMBERSHIP |= {"fault/host_vote.hpp", "fault/attempt_vote.hpp", "fault/absence.hpp"}
+MEMBERSHIP |= {"fault/vote_order.hpp", "fault/running_vote.hpp", "fault/nccl_route.hpp"}
 ARROWS = {
     "core": {"core"},
     "fault": {"core", "fault"},
@@ -88,7 +89,8 @@ IMPURE_WORDS = re.compile(
 LAYERS = [
     "_C", "_keys", "_built", "_environment", "_errors", "_log", "_reports", "_palette", "_native",
     "_version", "_options", "_torch_compat", "_fsdp_compat",
-    "_backend", "_backend.group", "_backend.runtime", "_backend.monitoring",
+    "_backend", "_backend.group", "_backend.runtime", "_backend.saving",
+    "_backend.runtime._launched", "_backend.monitoring",
     "_state",
     "_membership.invitations", "_membership.store", "_membership.links", "_membership.discovery",
     "_membership",
@@ -101,7 +103,7 @@ LAYERS = [
     "_miners.client", "_miners.status",
     "_diloco_api",
     "_internet", "admission", "_internet.open",
-    "_launch.clock", "_launch.nodes",
+    "_launch.clock", "_launch.preemption", "_launch.nodes",
     "_launch.output", "_launch.placement", "_launch.rendezvous", "_launch.recovery", "_launch",
     "_api", "__init__", "integrations._bittensor", "integrations", "bench", "bench.gpus",
     "doctor", "invite", "pardon", "revoke", "run", "scores", "top",
@@ -116,7 +118,7 @@ SIDE_BY_SIDE = {
 # clock, thread, group or tensor.
 PURE_MODULES = {f"papilio.{name}" for name in [
     "_backend.group.layout", "_backend.group.table", "_backend.group.untrusted",
-    "_backend.group.view", "_state.records",
+    "_backend.group.view", "_backend.saving.rules", "_state.records",
     "_membership.store.arrival_rules", "_membership.links.requests",
     "_ledger.rules", "_ledger.bans",
     "_job.transfer.donors", "_job.definition.definition_rules", "_job.data.turns",
@@ -130,7 +132,7 @@ PURE_MODULES = {f"papilio.{name}" for name in [
     "_launch.recovery.listing", "_launch.recovery.journal", "_launch.recovery.catalog",
     "_launch.recovery.resume", "_launch.hang_rules", "_launch.nodes.orders",
     "_launch.nodes.messages", "_launch.nodes.rules", "_job.upkeep.hang_rules",
-    "_job.checkpoints.write_rules",
+    "_job.checkpoints.write_rules", "_launch.preemption",
 ]}  # fmt: skip
 PURE_IMPORTS = {
     "bisect", "collections", "dataclasses", "enum", "functools", "itertools", "json", "math",

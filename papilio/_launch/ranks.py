@@ -78,6 +78,7 @@ def _supervisor_for(
         pattern=options.checkpoints,
         checkpoint_wait=options.checkpoint_wait,
         node_wait=options.join_timeout,
+        last_call=options.last_call,
     )
     policy = Policy(clock.now(), name, rendezvous.place, limits, bool(rendezvous.generation))
     watcher = None
@@ -283,13 +284,12 @@ class Launcher:
                 self._start(child.rank, child.restarts)
 
     def _leave(self) -> None:
-        """An unmodified script that SIGTERM would simply kill may first reach a checkpoint."""
+        """After SIGTERM, an unmodified script may first reach a checkpoint."""
         stops = self._signals.stops
         self._stopping.begin()
         if not self._has_left and stops == [signal.SIGTERM]:
-            saves_itself = any(child.handles_sigterm for child in self._running())
-            grace = self._stopping.grace
-            if not saves_itself and self._supervisor.postpones_stop(clock.now(), grace):
+            is_handled = any(child.handles_sigterm for child in self._running())
+            if self._supervisor.postpones_stop(clock.now(), self._stopping.grace, is_handled):
                 return
         self._supervisor.leave()
         self._has_left = True

@@ -19,9 +19,17 @@ from torch.optim.optimizer import (
 
 from papilio import _environment, _native, _torch_compat
 from papilio._backend.group.group import OWN_GROUPS, Group
-from papilio._backend.runtime import _backend_names, _heartbeat, _notes, _step_table, _supervisor
+from papilio._backend.runtime import (
+    _backend_names,
+    _heartbeat,
+    _like_nccl,
+    _notes,
+    _step_table,
+    _supervisor,
+)
 from papilio._backend.runtime._notes import Note
 from papilio._backend.runtime._step_table import StepTable
+from papilio._backend.saving import frameworks
 from papilio._options import Options, log
 
 BACKEND = "PAPILIO_BACKEND"
@@ -172,10 +180,13 @@ def _on_new_group(given: dict[str, Any]) -> None:
     is_default = not given["global_ranks_in_group"]
     if _environment.text(BACKEND):
         _backend_names.remember(given["group_name"], str(given["backend"]), is_default)
+        _like_nccl.remember(given, is_own)
     if _environment.text(BACKEND) and not is_own and given["backend"] not in ("papilio", "fake"):
         given["backend"] = torch.distributed.Backend("papilio")
         if not isinstance(given.get("backend_options"), Options):
             given["backend_options"] = None
+    if _environment.text(BACKEND) and is_default:
+        frameworks.install()
     if _environment.text(_step_table.VARIABLE) and (record := _start_heartbeat()):
         timeout = given.get("timeout") or torch.distributed.default_pg_timeout
         record.timeout = max(record.timeout, timeout.total_seconds())
@@ -189,5 +200,6 @@ def install() -> None:
     """Does nothing unless the launcher has asked for it."""
     if _environment.text(BACKEND):
         _backend_names.install()
+        _like_nccl.install()
     if _environment.text(BACKEND) or _environment.text(_step_table.VARIABLE):
-        _torch_compat.edit_new_groups(_on_new_group)
+        _torch_compat.edit_new_groups(_on_new_group, _like_nccl.separate_orders)

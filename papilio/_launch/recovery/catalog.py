@@ -176,6 +176,8 @@ class Catalog:
             has_gone_on = step >= entry.due or has_no_steps or is_shown
             if is_whole and entry.path not in writing and has_gone_on:
                 self._judge(now, entry, ranks)
+        if ranks.tick > 1 and self._completed_at == math.inf:  # the first interval begins
+            self._completed_at = now
         self._tick = ranks.tick
         self._has_paused |= ranks.is_paused
 

@@ -11,6 +11,7 @@ from papilio._launch.nodes.orders import Attempt, Exit, Order, Phase, Report, Sc
 from papilio._launch.recovery.budget import FORGIVEN, Budget
 
 CHECKPOINT_WAIT = 1800.0  # seconds, or twice the time between the last two checkpoints
+LAST_CALL = 30.0  # seconds for further nodes, once the fewest have arrived
 _RAN_ON = "other nodes have run on without rank 0, so all ranks restart"
 
 
@@ -21,8 +22,8 @@ class Limits(NamedTuple):
     fewest_nodes: int = 1
     pattern: str | None = None  # of the checkpoints
     checkpoint_wait: float | None = None
-    node_wait: float = 600.0  # seconds, like the next one
-    last_call: float = 30.0  # for further nodes, once the fewest have arrived
+    node_wait: float = 600.0  # seconds
+    last_call: float = LAST_CALL
     keep_going: bool = False
 
 
@@ -83,6 +84,7 @@ class Coordinator:
         self._waiting_since: float | None = now
         self._most_present = 0
         self._said = ""
+        self._leaving_phase = Phase.KILL
         self._final_status: int | None = None  # with which the job ends once its ranks have stopped
 
     @property
@@ -127,7 +129,8 @@ class Coordinator:
         messages, self._messages = self._messages, []
         return messages
 
-    def leave_at_checkpoint(self) -> None:
+    def leave_at_checkpoint(self, phase: Phase) -> None:
+        self._leaving_phase = phase
         self.order = self.order._replace(is_leaving=True)
 
     def _note_absences(self, last: int) -> None:
@@ -236,7 +239,7 @@ class Coordinator:
         if saves.at_checkpoint:
             self._say("the checkpoint is complete, so the ranks stop")
             self._note_absences(self.step - 1)
-            self._stop(now, Phase.KILL)
+            self._stop(now, self._leaving_phase)
         elif self.lost and self._why_at_once(saves):
             self._stop(now, Phase.TERMINATE)
         else:

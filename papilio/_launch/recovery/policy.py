@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from papilio._backend.runtime._status import EXIT_ALL_FAILED
 from papilio._launch.nodes.orders import Attempt, Exit, Order, Phase, Report, Script
+from papilio._launch.preemption import Notice
 from papilio._launch.recovery.budget import FORGIVEN, Budget, Restart
 from papilio._launch.recovery.coordinator import Coordinator, Limits, Saves, lost_ranks, ranks_of
 
@@ -67,7 +68,7 @@ class Policy:
         self._phase = Phase.TRAIN  # that this node has carried out
         self._facts = Facts()
         self._ordered_at = now
-        self._signalled_at: float | None = None
+        self._notice: Notice | None = None  # of SIGTERM
         self._has_left = False
         self._needs_members = False  # a program without a Papilio group may not
         self._has_checkpoints = False
@@ -189,19 +190,25 @@ class Policy:
     def _any_finished(self) -> bool:
         return any(ended.status == 0 for ended in self._exits.values())
 
-    def postpones_stop(self, now: float, may_save_in_time: bool) -> bool:
+    def postpones_stop(self, notice: Notice, next_save: float, is_saving: bool) -> bool:
         """Whether the ranks train on after SIGTERM, because the steps since the last checkpoint
-        would be lost. They are not lost if only a node other than the first one stops."""
+        would be lost. They are not lost if only a node other than the first one stops. ``notice``
+        has the current time, and the first call's counts."""
         if not (self._limits.pattern and self.follows_orders and self._running):
             return False
-        if self._signalled_at is None:
-            self._signalled_at = now
+        now = notice.received
+        if self._notice is None:
+            self._notice = notice
             is_training = self.order.has_trained and not self.is_stopping
-            if self.coordinator and is_training and may_save_in_time:
-                self.coordinator.leave_at_checkpoint()
+            if self.coordinator and is_training and notice.is_worth_waiting(next_save, is_saving):
+                phase = Phase.TERMINATE if notice.is_handled else Phase.KILL
+                self.coordinator.leave_at_checkpoint(phase)
+                self.messages.append(notice.describe_wait())
+        if self._notice.has_expired(now) and not self.is_stopping:
+            return False
         if self.coordinator:
             return self.coordinator.order.is_leaving
-        return self.order.is_leaving or now - self._signalled_at < _NEWS
+        return self.order.is_leaving or now - self._notice.received < _NEWS
 
     def leave(self) -> None:
         """The launcher stops its ranks, and starts none again."""
@@ -217,7 +224,7 @@ class Policy:
         if coordinator := self.coordinator:
             coordinator.look(now, {**facts.reports, 0: self.report}, facts.saves)
             self.messages += coordinator.take_messages()
-            if coordinator.may_begin and self._signalled_at is None:
+            if coordinator.may_begin and self._notice is None:
                 return Action.PREPARE
             order = coordinator.order
         if self._phase is Phase.END:
@@ -263,7 +270,7 @@ class Policy:
         if not is_new:
             self.order = order
             return None
-        return None if self._running or self._signalled_at is not None else self._enter(now, order)
+        return None if self._running or self._notice is not None else self._enter(now, order)
 
     def _stop(self, phase: Phase) -> Action | None:
         if phase <= self._phase:

@@ -1,5 +1,6 @@
 """Gives the restart policy the ranks' steps, the checkpoints and the other nodes' messages."""
 
+import math
 import time
 from collections.abc import Callable, Mapping
 from typing import Protocol
@@ -8,6 +9,7 @@ from papilio._backend.runtime._notes import Note
 from papilio._backend.runtime._status import EXIT_CANNOT_START
 from papilio._backend.runtime._step_table import StepTable
 from papilio._launch.nodes.orders import Exit, Order, Phase, Report, Script
+from papilio._launch.preemption import Notice
 from papilio._launch.recovery.budget import Restart
 from papilio._launch.recovery.catalog import Answer, Ranks
 from papilio._launch.recovery.coordinator import Saves
@@ -56,7 +58,6 @@ class Supervisor:
         self._listed_tick = -1
         self._listed_at = self._next_listing = 0.0
         self._has_spawned = False
-        self._has_announced_wait = False
 
     def on_note(self, rank: int, note: Note) -> None:
         if note in _SHOWN_BY:
@@ -182,19 +183,11 @@ class Supervisor:
         self.policy.begin(now, checkpoint, saved_in, saved_step)
         return Action.START_ALL
 
-    def postpones_stop(self, now: float, grace: float) -> bool:
-        """Whether the ranks train on to their next checkpoint. The margin of twice the grace period
-        allows for uneven intervals."""
-        catalog = self._watcher.catalog if self._watcher else None
-        is_near = catalog and (catalog.is_saving(now) or catalog.next_expected < now + 2 * grace)
-        postpones = self.policy.postpones_stop(now, bool(is_near))
-        if postpones and catalog and not self._has_announced_wait:
-            self._has_announced_wait = True
-            self._say(
-                "received SIGTERM, which the script does not handle; its ranks train on until the "
-                f"next checkpoint, for up to {grace:g} s (--grace) or until a second signal"
-            )
-        return postpones
+    def postpones_stop(self, now: float, grace: float, is_handled: bool) -> bool:
+        """Whether the ranks train on to their next checkpoint after SIGTERM."""
+        next_save = self._watcher.catalog.next_expected if self._watcher else math.inf
+        notice = Notice(now, grace, is_handled)
+        return self.policy.postpones_stop(notice, next_save, self.is_saving(now))
 
     def leave(self) -> None:
         """The launcher stops its ranks, so the other nodes must not count on this one."""

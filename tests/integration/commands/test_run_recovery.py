@@ -182,16 +182,16 @@ def test_the_same_command_continues_a_job_that_has_run_out_of_restarts():
 class Nodes(contextlib.ExitStack):
     """Launchers with two ranks each."""
 
-    def __init__(self, *arguments, count="2"):
+    def __init__(self, *arguments, count="2", last_call=600):
         super().__init__()
         self.launchers = {}
         self._arguments = arguments
-        self._count = count
+        self._flags = [f"--nnodes={count}", f"--rdzv-conf=last_call_timeout={last_call}"]
         self._port = reserved_port()
 
     def start(self, node):
         place = [
-            f"--nnodes={self._count}",
+            *self._flags,
             "-n2",
             f"--node-rank={node}",
             f"--rdzv-endpoint=127.0.0.1:{self._port}",
@@ -261,7 +261,7 @@ def test_with_a_range_of_nodes_the_ranks_restart_on_those_that_remain():
 
 @pytest.mark.nightly
 def test_with_a_range_of_nodes_a_late_one_joins_at_the_next_checkpoint():
-    with Nodes("--hold=13", "--size=4", count="1:2") as nodes:
+    with Nodes("--hold=13", "--size=4", count="1:2", last_call=0) as nodes:
         nodes.start(0)
         wait_until(lambda: 13 in steps(), timeout=120, what="step 13")
         nodes.start(1)

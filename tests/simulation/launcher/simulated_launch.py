@@ -224,7 +224,7 @@ class Node:
             supervisor.on_exit(now, process.rank, process.status)
         is_signalled = self.signalled_at is not None and not self._has_left
         if is_signalled and (
-            now > self.signalled_at + GRACE or not supervisor.postpones_stop(now, GRACE)
+            now > self.signalled_at + GRACE or not supervisor.postpones_stop(now, GRACE, False)
         ):
             self._has_left = True
             supervisor.leave()
