@@ -167,7 +167,8 @@ def _add_node_flags(add: Callable[..., None]) -> None:
     add(
         "rdzv-conf",
         f"timeout is how long to wait for node 0 ({_JOIN_TIMEOUT:.0f}); with c10d, is_host says "
-        "whether this is node 0",
+        f"whether this is node 0; last_call_timeout is how long to wait for more "
+        f"than MIN nodes ({LAST_CALL:.0f})",
         type=_rendezvous_settings,
         default={},
         metavar="KEY=VALUE,...",

@@ -2,6 +2,7 @@
 to show how far it has trained."""
 
 import atexit
+import contextlib
 import functools
 import math
 import os
@@ -159,20 +160,24 @@ def _start_heartbeat() -> _heartbeat.Record | None:
 
 
 @functools.cache
-def _count_steps(path: str, size: int) -> None:
+def _count_steps(path: str) -> None:
     rank = int(os.environ["RANK"])
     try:
-        table = StepTable.open(path)
+        counter = _StepCounter(StepTable.open(path), rank)
     except OSError as error:
         return log(
             f"papilio: rank {rank} cannot show its steps to the launcher ({error}), which will "
             "therefore not wait for a checkpoint; run the script as the launcher's user"
         )
-    if size > table.size:
-        return _notes.tell(Note.OWN_RANKS)
-    counter = _StepCounter(table, rank)
     register_optimizer_step_pre_hook(counter.before_step)
     register_optimizer_step_post_hook(counter.after_step)
+
+
+def _has_own_ranks(path: str, size: int) -> bool:
+    """The script may have changed WORLD_SIZE for the processes that it has started."""
+    with contextlib.suppress(OSError), contextlib.closing(StepTable.open(path)) as table:
+        return size > table.size
+    return False
 
 
 def _on_new_group(given: dict[str, Any]) -> None:
@@ -191,7 +196,10 @@ def _on_new_group(given: dict[str, Any]) -> None:
         timeout = given.get("timeout") or torch.distributed.default_pg_timeout
         record.timeout = max(record.timeout, timeout.total_seconds())
     if is_default and (path := _environment.text(_step_table.VARIABLE)):
-        _count_steps(path, given["group_size"])
+        if _has_own_ranks(path, given["group_size"]):
+            _notes.tell(Note.OWN_RANKS)
+        else:
+            _count_steps(path)
         if "papilio" not in str(given["backend"]):
             _notes.tell(Note.OTHER_BACKEND)
 

@@ -83,7 +83,7 @@ class Catalog:
         return len(paths) < 2 or any(earlier >= later for earlier, later in pairs)
 
     def _open(self) -> list[Entry]:
-        own = (entry for entry in self.entries if entry.attempt == self.attempt)
+        own = (entry for entry in self.entries if entry.attempt == self.attempt > 0)
         return [one for one in own if one.state is State.OPEN and self.latest(one.path) is one]
 
     @property
@@ -163,6 +163,9 @@ class Catalog:
         for path in listing.by_age(changed):
             self._on_change(now, path, before.get(path, {}), ranks)
         for entry in self._open():
+            if entry.path not in found and not entry.copy:  # a draft that has been renamed
+                self.entries.remove(entry)
+                continue
             is_busy = entry.changed == now or (entry.path in writing and not entry.has_ended)
             # A pause waits for the slower writers of the save that has just been seen.
             if is_busy and not (ranks.is_paused and entry.due == step):

@@ -265,9 +265,13 @@ class Policy:
                 self.order = order._replace(script=self.report.script)
             return None
         if order.phase is not Phase.TRAIN:
+            if order.status and not self.coordinator:
+                self.messages.append("the first node has ended the job; its log says why")
             self.order = order
             return self._stop(order.phase)
-        if not is_new:
+        # Ranks that wait for a restart of all can rejoin once the script has created a job.
+        is_waiting = self.ranks and (self._phase is not Phase.TRAIN or not self._states)
+        if not (is_new or (is_waiting and order.script is Script.RECOVERS)):
             self.order = order
             return None
         return None if self._running or self._notice is not None else self._enter(now, order)

@@ -86,7 +86,8 @@ class Watcher:
         seen = ranks()
         if self.resumed and self._awaits_step and seen.tick > 1 and seen.are_present:
             self._awaits_step = False
-            resume.on_resumed(self.catalog, self.resumed)
+            if self.resumed in self.catalog.entries:
+                resume.on_resumed(self.catalog, self.resumed)
         answer = self.catalog.answer(now, writing)
         if answer is not Answer.RESTART or not seen.is_paused:
             self.protect(seen.are_present)

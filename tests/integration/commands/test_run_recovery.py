@@ -2,12 +2,15 @@
 
 import contextlib
 import json
+import os
 import pathlib
 import subprocess
 import sys
 
 import pytest
 import tiers
+import torch
+import torch.distributed as dist
 from cluster import STAND_IN, wait_until
 
 from bench.bed import forked
@@ -270,3 +273,20 @@ def test_with_a_range_of_nodes_a_late_one_joins_at_the_next_checkpoint():
         nodes.finish()
     assert steps() == ALL_STEPS and "(restart" not in nodes.log(0), nodes.log(0)
     check_weights(lacking=20, absent=(2, 3), ranks=4)
+
+
+def spawned_rank(rank):
+    dist.init_process_group("gloo", f"file://{os.getcwd()}/store", rank=rank, world_size=2)
+    dist.destroy_process_group()
+
+
+@pytest.mark.nightly
+def test_the_launcher_says_that_it_cannot_follow_ranks_that_the_script_starts(monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(sys.path))
+    command = [*RUN, "-n1", *flags_for("file"), __file__]
+    done = forked.run(command, capture_output=True, text=True, timeout=220)
+    assert done.returncode == 0 and done.stderr.count("starts its own ranks") == 1, done.stderr
+
+
+if __name__ == "__main__":
+    torch.multiprocessing.spawn(spawned_rank, nprocs=2)

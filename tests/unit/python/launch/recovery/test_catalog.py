@@ -70,6 +70,15 @@ def test_a_folder_at_the_moment_of_a_death_must_resemble_the_previous_one(second
     assert chosen(catalog) == path
 
 
+def test_a_draft_that_matches_the_pattern_is_forgotten_once_it_is_renamed():
+    catalog = begun({"a1": folder(1, "")})
+    for tick, path in ((20, "a2.tmp"), (20, "a2"), (22, "a2")):
+        observe(
+            catalog, len(catalog.entries) + tick, {"a1": folder(1, ""), path: folder(2, "")}, tick
+        )
+    assert chosen(catalog) == "a2" and not (catalog.has_open or catalog.overwrites)
+
+
 def test_a_checkpoint_that_is_seen_late_does_not_restart_the_job():
     catalog = begun()
     observe(catalog, 0.0, {}, 2)
