@@ -237,6 +237,7 @@ class Script:
     def run(self, path):
         """``path`` is that of --resume. The generator returns the exit status."""
         plan = self._plan
+        self._log("starts", None)
         yield ("moment",)
         path = _search(plan) if plan.searches else path
         first = step_of(plan, path, self._size) if path else 0
@@ -297,6 +298,7 @@ class Promises:
         self._saved = (0, 0)  # the last save of all ranks, and the step at which it has ended
         self._step = 0  # of rank 0 in this launch
         self.is_intact = False  # no fault has hit this start
+        self._saved_by_survivors = set()
         self._ended = {}
         self._has_stepped = False  # in this start
         self._faults_without_step = 0
@@ -305,9 +307,12 @@ class Promises:
         if kind == "fault":
             self.faults += 1
             self._faults_without_step += not self._has_stepped
-            if self.is_intact:
+            # Its files may be from two starts.
+            if self.is_intact and value not in self._saved_by_survivors:
                 self._floor_at_fault = value
             self.is_intact = False
+        elif kind == "starts":
+            self._has_stepped = False
         elif kind == "begins" and rank == 0:
             if self._faults_without_step >= 2:  # they look like a bad checkpoint
                 self._floor = self._floor_at_fault = min(max(self._floor, self._floor_at_fault), 1)
@@ -317,11 +322,14 @@ class Promises:
             assert value is None or value >= floor, f"a start from step {value}, and not {floor}"
             self.starts += 1
             self.is_stuck, self.is_intact = value is None, value is not None
-            self._saved, self._ended, self._has_stepped = (0, 0), {}, False
+            self._saved, self._ended = (0, 0), {}
         elif kind == "saves" and rank == 0:
             self._saved = (0, 0)
         elif kind == "saved" and self.is_intact:
             self._saved = (value, self._step)
+            self._saved_by_survivors.discard(value)
+        elif kind == "saved":
+            self._saved_by_survivors.add(value)
         elif kind == "step" and rank == 0:
             self._step, self._has_stepped, self._faults_without_step = value, True, 0
             # By then, the launcher has had time to protect it.

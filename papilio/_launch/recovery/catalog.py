@@ -198,11 +198,11 @@ class Catalog:
             entry.earliest_step, entry.step = self._tick // 2, ranks.tick // 2
             self.entries.append(entry)
         else:
-            entry.files = files
+            # A save that has ended still needs the files that have vanished.
+            entry.files = {**entry.files, **files} if entry.has_ended else files
             if entry is not self.entries[-1] and entry.state is not State.OPEN:
-                entry.written &= files.keys()
                 return
-            entry.written = (entry.written | fresh) & files.keys()
+            entry.written = (entry.written | fresh) & entry.files.keys()
             if entry.attempt != self.attempt:  # such as the result of an evaluation
                 return
             entry.state = State.OPEN

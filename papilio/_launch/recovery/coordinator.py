@@ -347,6 +347,9 @@ class Coordinator:
         limits, order = self._limits, self.order
         is_first = not order.attempt.number
         running = [report for report in heard.values() if report.running]
+        for place, report in current.items():  # the cause may be reported after its effects
+            ranks = ranks_of(order, place, limits.nproc)
+            self.lost |= lost_ranks({r: e for r, e in report.exits.items() if r in ranks}, 0)
         has_job = order.script is Script.RECOVERS and self._final_status is None
         if has_job and (is_first or running) and all(map(self._is_foreign, running)):
             # This node returns to a running job, which keeps its nodes.

@@ -33,23 +33,26 @@ def open_catalog(journal: Journal, found: Mapping[str, Files]) -> Catalog:
     known = {entry.path: entry for entry in journal.entries}
     fresh = {path: _fresh(files, known.get(path)) for path, files in found.items()}
     # Tools that copy a whole folder give all of its files new times.
-    is_copied = all(
+    both = known.keys() & found.keys()
+    is_copied = len(both) > 1 and all(
         fresh[path] == found[path].keys() and _sizes(found[path]) == _sizes(known[path].files)
-        for path in known.keys() & found.keys()
+        for path in both
     )
     new = {path: files for path, files in found.items() if files and path not in known}
-    for path in known.keys() & found.keys():
+    for path in both:
         entry, files = known[path], found[path]
         is_last = entry is journal.entries[-1]
         is_rewritten = listing.shape_of(fresh[path]) >= listing.shape_of(entry.written)
         if not fresh[path]:
             continue
-        if is_last and entry.state is State.OPEN and not is_overwritten_by(entry, files):
+        if is_copied:
+            entry.files = files
+        elif is_last and entry.state is State.OPEN and not is_overwritten_by(entry, files):
             entry.files, entry.written = files, (entry.written | fresh[path]) & files.keys()
-        elif (is_rewritten and (is_last or not is_copied)) or _is_cut(catalog, entry, fresh[path]):
+        elif is_rewritten or _is_cut(catalog, entry, fresh[path]):
             new[path] = files
-        else:
-            entry.files, entry.written = files, entry.written & files.keys()
+        else:  # it still needs the files that have vanished
+            entry.files = {**entry.files, **files}
     if not journal.entries and (pair := listing.contradiction(new)):
         raise Refusal(
             f"{pair[0]} has the highest number, but {pair[1]} was written later, so it is unclear "

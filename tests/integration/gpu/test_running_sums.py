@@ -121,6 +121,7 @@ STEPS = [(step, how) for step in ("contributing", "returning") for how in ("kill
 @pytest.mark.parametrize(("step", "how"), tiers.cases(STEPS, ci=STEPS[:1]))
 def test_a_fault_within_a_vote(step, how, tmp_path):
 
+
     hook = tmp_path / "hook"
     os.mkfifo(f"{hook}.at")
     os.mkfifo(f"{hook}.go")

@@ -92,7 +92,7 @@ def test_the_simulation_fails_without_the_rule(rule):
     pytest.fail("the simulation has not noticed")
 
 
-@pytest.mark.parametrize("seed", tiers.cases(range(50), ci=[0]))
+@pytest.mark.parametrize("seed", tiers.cases(range(50), ci=[1, 2, 14]))
 def test_runs_with_real_processes(seed, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PAPILIO_PATIENCE", "60")

@@ -136,6 +136,17 @@ def test_numbers_give_the_order_unless_the_times_contradict_them():
         begun({"a100": folder(1, "model"), "a20": folder(600, "model")})
 
 
+def test_a_copy_of_the_whole_run_does_not_make_a_cut_file_usable():
+    def files(time):
+        sizes = {"a1": 10, "a2": 5}
+        return {path: {"": file(time, Content.UNKNOWN, size)} for path, size in sizes.items()}
+
+    catalog = begun({"a1": files(1)["a1"]})
+    observe(catalog, 0.0, files(1), 20)
+    resume.accept(resume.choose(catalog, "", {}))
+    assert chosen(resume.open_catalog(catalog.journal, files(2))) == "a1"
+
+
 def test_only_two_failed_starts_blame_a_checkpoint_and_only_if_an_older_one_works():
     found = {"a1": folder(1, "")}
     catalog = begun(found)
