@@ -82,6 +82,8 @@ def _is_cut(catalog: Catalog, entry: Entry, fresh: set[str]) -> bool:
 def _append(catalog: Catalog, new: Mapping[str, Files], fresh: Mapping[str, set[str]]) -> None:
     journal = catalog.journal
     paths = listing.by_age(new)
+    if len(journal.entries) > 1 and catalog.overwrites:  # the numbers name slots
+        paths.sort(key=lambda path: listing.time_of(new[path]))
     complete = [entry.path for entry in journal.entries if entry.state is State.COMPLETE]
     numbers = list(map(listing.numbers_of, complete))
     if len(numbers) > 1 and all(a < b for a, b in zip(numbers, numbers[1:], strict=False)):

@@ -25,6 +25,7 @@ class Watcher:
         self._has_begun = False
         self._has_folder = False
         self._looked_at = 0.0
+        self._writing: set[str] = set()  # the checkpoints of which a rank had a file open
         self._awaits_step = False  # the first one of all ranks, after a resume
         self._copied: listing.Files = {}  # the files of the latest attempt at a copy
 
@@ -61,19 +62,17 @@ class Watcher:
             self._say(f"the journal in {self._disk.folder} is ignored, because {error}")
             return Journal()
 
-    def _observe(
-        self, now: float, pids: Collection[int], ranks: Callable[[], Ranks]
-    ) -> Collection[str]:
+    def _observe(self, now: float, pids: Collection[int], ranks: Callable[[], Ranks]) -> None:
         catalog, disk = self.catalog, self._disk
         paths = disk.paths()
         found = {path: disk.files_of(path) for path in paths if path not in catalog.journal.older}
-        is_busy = catalog.has_open or found != catalog.seen
-        writing = disk.being_written(found, pids) if pids and is_busy else set()
+        if pids:  # a file that was open when its writer died is not finished
+            is_busy = catalog.has_open or found != catalog.seen
+            self._writing = disk.being_written(found, pids) if is_busy else set()
         if not self._has_folder and any(found.values()):
             self._claim()
-        catalog.observe(now, paths, found, writing, ranks())
+        catalog.observe(now, paths, found, self._writing, ranks())
         catalog.forget(disk.kept)
-        return writing
 
     def _record(self) -> None:
         if self.catalog.has_news and self._has_folder:
@@ -82,13 +81,13 @@ class Watcher:
 
     def look(self, now: float, pids: Collection[int], ranks: Callable[[], Ranks]) -> Answer:
         self._looked_at = now
-        writing = self._observe(now, pids, ranks)
+        self._observe(now, pids, ranks)
         seen = ranks()
         if self.resumed and self._awaits_step and seen.tick > 1 and seen.are_present:
             self._awaits_step = False
             if self.resumed in self.catalog.entries:
                 resume.on_resumed(self.catalog, self.resumed)
-        answer = self.catalog.answer(now, writing)
+        answer = self.catalog.answer(now, self._writing)
         if answer is not Answer.RESTART or not seen.is_paused:
             self.protect(seen.are_present)
         self._record()
