@@ -294,7 +294,7 @@ class Promises:
         self.is_stuck = False  # the first save was cut off, which only the script has found out
         self._plan = plan
         self._floor = 0  # the oldest step from which a start may resume
-        self._floor_at_fault = 0
+        self._floor_at_fault = self._step_at_fault = 0
         self._saved = (0, 0)  # the last save of all ranks, and the step at which it has ended
         self._step = 0  # of rank 0 in this launch
         self.is_intact = False  # no fault has hit this start
@@ -309,7 +309,7 @@ class Promises:
             self._faults_without_step += not self._has_stepped
             # Its files may be from two starts.
             if self.is_intact and value not in self._saved_by_survivors:
-                self._floor_at_fault = value
+                self._floor_at_fault, self._step_at_fault = value, self._step
             self.is_intact = False
         elif kind == "starts":
             self._has_stepped = False
@@ -325,6 +325,8 @@ class Promises:
             self._saved, self._ended = (0, 0), {}
         elif kind == "saves" and rank == 0:
             self._saved = (0, 0)
+            if self._step == self._step_at_fault:  # under torchrun, it would begin that save too
+                self._floor_at_fault = 0
         elif kind == "saved" and self.is_intact:
             self._saved = (value, self._step)
             self._saved_by_survivors.discard(value)

@@ -176,7 +176,8 @@ class Catalog:
             is_whole = self.is_in_place(entry) and not listing.is_damaged(entry.files)
             # Steps say nothing of a save in the background.
             is_shown = step > entry.step + 1 and self.proves_itself(entry)
-            has_gone_on = step >= entry.due or has_no_steps or is_shown
+            is_past = step >= entry.due and 0 not in ranks.lost  # its death closes its files
+            has_gone_on = is_past or has_no_steps or is_shown
             if is_whole and entry.path not in writing and has_gone_on:
                 self._judge(now, entry, ranks)
         if ranks.tick > 1 and self._completed_at == math.inf:  # the first interval begins
@@ -193,6 +194,8 @@ class Catalog:
         entry = self.latest(path)
         if entry is None or self._is_next_save(entry, fresh, ranks.tick // 2):
             if entry is not None:
+                if entry.attempt == self.attempt and ranks.tick // 2 <= entry.last_step + 2:
+                    fresh -= _take_last_files(entry, files, fresh)
                 self._vouch_for(entry, ranks)
             entry = Entry(path, files, fresh, attempt=self.attempt, is_awaited=self._has_paused)
             entry.earliest_step, entry.step = self._tick // 2, ranks.tick // 2
@@ -201,6 +204,8 @@ class Catalog:
             # A save that has ended still needs the files that have vanished.
             entry.files = {**entry.files, **files} if entry.has_ended else files
             if entry is not self.entries[-1] and entry.state is not State.OPEN:
+                if entry.attempt == self.attempt and listing.has_data(fresh):
+                    entry.written |= fresh  # its thread has finished just before the next save
                 return
             entry.written = (entry.written | fresh) & entry.files.keys()
             if entry.attempt != self.attempt:  # such as the result of an evaluation
@@ -316,6 +321,15 @@ def is_overwritten_by(entry: Entry, files: Files) -> bool:
     return any(
         old != new and (old.content is Content.WHOLE or new.size <= old.size) for old, new in pairs
     )
+
+
+def _take_last_files(entry: Entry, files: Files, fresh: set[str]) -> set[str]:
+    """One listing may show the end of a save in the background, and the beginning of the next."""
+    began = min((files[name].modified for name in fresh & entry.written), default=0)
+    last = {name for name in fresh - entry.written if files[name].modified < began}
+    entry.files = {**entry.files, **{name: files[name] for name in last}}
+    entry.written |= last
+    return last
 
 
 def _constant(earlier: Entry, entry: Entry) -> set[str]:
