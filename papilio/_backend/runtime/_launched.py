@@ -92,7 +92,7 @@ class _StepCounter:
         self._calls = group.calls
         for report in group.reports(1):
             gone = {rank for rank, why in report.blamed.items() if why in _GONE}
-            if gone or report.late:
+            if gone or report.late or "unreachable" in report.blamed.values():
                 self._table.set_lacking_step(self._rank, step)
             for rank in gone:
                 self._table.miss(rank, step)
