@@ -126,9 +126,11 @@ std::uint32_t digestOf(const Nodes& nodes) {
   return static_cast<std::uint32_t>(hash) | 1;
 }
 
-bool isWorthVoting(const Votes& votes, const GpuRules& rules) {
+Worth worthOf(const Votes& votes, const GpuRules& rules, bool is_own_on_device) {
   const auto on_device = [](const HostBallot& ballot) { return ballot.on_device != 0; };
-  return allBallots(votes, votersOf(votes), on_device) && !nodesOf(votes, rules).empty();
+  if (!is_own_on_device || !allBallots(votes, votersOf(votes), on_device)) return Worth::cpu_tensor;
+  if (!isComplete(votes)) return Worth::unknown;
+  return nodesOf(votes, rules).empty() ? Worth::no : Worth::yes;
 }
 
 ContributorSet AttemptPlan::members() const {

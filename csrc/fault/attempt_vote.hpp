@@ -39,8 +39,10 @@ Nodes nodesOf(const Votes& votes, const GpuRules& rules);
 // Covers the ranks but not their weights.
 std::uint32_t digestOf(const Nodes& nodes);
 // Whether the GPUs could take this call, now or once NCCL and the connections have started. An
-// in-place round destroys the input of a CPU tensor, and so could not be repeated.
-bool isWorthVoting(const Votes& votes, const GpuRules& rules);
+// in-place round destroys the input of a CPU tensor, and so could not be repeated. A vote that has
+// failed or lacks a live rank gives no answer, because that rank could not learn it.
+enum class Worth : std::uint8_t { unknown, cpu_tensor, no, yes };
+Worth worthOf(const Votes& votes, const GpuRules& rules, bool is_own_on_device = true);
 
 struct AttemptPlan {
   enum class Network : std::uint8_t { keep, connect, close };

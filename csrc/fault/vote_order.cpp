@@ -20,16 +20,14 @@ VoteOrder::Step VoteOrder::begin() {
   return skips() ? Step::staged : Step::opening;
 }
 
-VoteOrder::Step VoteOrder::onOpening(std::optional<bool> worth, bool on_device,
-                                     std::size_t committed) {
+VoteOrder::Step VoteOrder::onOpening(Worth worth, std::size_t committed) {
   constexpr std::uint32_t kMostSkips = 255;
-  // A rank whose vote has failed assumes that nothing has changed.
-  const bool is_worth = worth.value_or(worth_.value_or(on_device));
-  worth_ = is_worth;
+  if (worth == Worth::yes || worth == Worth::no) was_worth_ = worth == Worth::yes;
+  const bool is_worth = worth != Worth::cpu_tensor && was_worth_;
   skips_ = is_worth ? 0 : next_skips_;
   next_skips_ = is_worth ? 0 : std::min(2 * next_skips_ + 1, kMostSkips);
   if (committed > 0) return commit(committed);
-  return is_worth && on_device ? Step::closing : Step::staged;
+  return is_worth ? Step::closing : Step::staged;
 }
 
 VoteOrder::Step VoteOrder::onClosing(std::size_t committed, bool opens_next) {

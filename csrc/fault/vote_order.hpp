@@ -8,7 +8,8 @@
 
 #include <cstddef>
 #include <cstdint>
-#include <optional>
+
+#include "fault/attempt_vote.hpp"
 
 namespace papilio::fault {
 
@@ -21,18 +22,15 @@ class VoteOrder {
   bool skips();
   // The first step of the next call.
   Step begin();
-  // `worth` says whether the GPUs could take such a call; it is empty if the vote has failed.
   // `committed` counts this call and those behind it.
-  Step onOpening(std::optional<bool> worth, bool on_device, std::size_t committed);
+  Step onOpening(Worth worth, std::size_t committed);
   // With `opens_next`, the call behind the committed ones is under way.
   Step onClosing(std::size_t committed, bool opens_next);
-
-  bool isWorthVoting() const { return worth_.value_or(true); }
 
  private:
   Step commit(std::size_t calls);
 
-  std::optional<bool> worth_;
+  bool was_worth_ = true;  // the last answer for device tensors holds until there is another
   std::uint32_t skips_ = 0;
   std::uint32_t next_skips_ = 0;
   std::size_t committed_ahead_ = 0;

@@ -5,9 +5,10 @@ import json
 import os
 import pathlib
 
-import stand_in
 import torch
 import torch.distributed as dist
+
+import papilio
 
 rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 torch.cuda.set_device(rank)
@@ -38,7 +39,7 @@ assert gathered == list(range(size))
 # A ring of messages, in which a batch meets single calls too.
 sent = torch.full((1 << 16,), float(rank), device="cuda")
 received = [torch.zeros_like(sent) for _ in range(2)]
-counts = stand_in.counts()
+forwarded = papilio.stats().get("gpu", {}).get("forwarded", 0)
 ring = [dist.P2POp(dist.isend, sent, after), dist.P2POp(dist.irecv, received[0], before)]
 works = dist.batch_isend_irecv(ring)
 if rank == 0:
@@ -47,8 +48,7 @@ if rank == 1:
     dist.recv(received[1], 0)
 for work in works:
     work.wait()
-counts = stand_in.counts() - counts
-seen["messages"] = [counts["pinned_copies"] + counts["pageable_copies"], counts["nccl_bytes"]]
+seen["messages"] = papilio.stats()["gpu"]["forwarded"] - forwarded
 assert [x[-1].item() for x in received] == [before, 0]
 
 half = dist.split_group(split_ranks=[[0, 1], [2]], backend="nccl")

@@ -232,6 +232,8 @@ GpuAverager::Decision GpuAverager::vote(const GpuTurn& turn, bool is_closing) {
   commit(std::span(calls).first(committed), out.plan, ballots);
   host_->onSuccess();
   const bool is_local = (out.plan.members() - local_).empty();
+  if (!is_local && gpuCounters().calls_over_nccl == 0)
+    config_.network.inform("GPU tensors cross the network by NCCL");
   (is_local ? gpuCounters().calls_within_host : gpuCounters().calls_over_nccl) += committed;
   return out;
 }
@@ -255,20 +257,21 @@ RunningSums::Terms GpuAverager::termsOf(const fault::Votes& votes,
 GpuAverager::Step GpuAverager::onOpening(const GpuTurn& turn, const fault::Votes& votes,
                                          std::size_t committed) {
   const GpuCall& call = *turn.call;
-  if (votes.empty()) return order_.onOpening(std::nullopt, call.op != nullptr, 0);
   const fault::GpuRules rules = fault::rulesOf(votes, rulesFor(call));
-  const bool worth = fault::isWorthVoting(votes, rules);
+  const fault::Worth worth = fault::worthOf(votes, rules, call.op != nullptr);
+  if (votes.empty()) return order_.onOpening(worth, 0);
   spans_hosts_ = fault::spansHosts(votes);
   lacks_kernels_ = lacks_kernels_ || std::ranges::any_of(votes, &fault::HostBallot::lacks_kernels);
   sayWhyStaged(votes, call);
   updateLive(votes, turn.ballots.group());
-  if (fault::isComplete(votes)) wants_memory_ = worth;  // CPU tensors say nothing about that
+  if (fault::isComplete(votes))
+    wants_memory_ = worth == fault::Worth::yes;  // CPU tensors say nothing about that
   if (fault::isComplete(votes) && fault::votersOf(votes).contains(me_)) {
     trial_.onVote(votes, planFor(votes, call));
     host_->follow(fault::planHostSum(votes, rules.hosts.with(me_)), turn.ballots.last().seq,
                   *call.op);
   }
-  return order_.onOpening(worth, call.op != nullptr, committed);
+  return order_.onOpening(worth, committed);
 }
 
 // Its round and its closing vote follow each other in RelayedAverage::run().

@@ -278,7 +278,11 @@ bool hasPredecessor(const JobSecret& secret, std::int64_t call, const std::strin
 
 }  // namespace
 
-bool allStartAnew() { return std::getenv("TORCHELASTIC_RUN_ID") != nullptr; }
+// On a single node, `papilio run` sets torchrun's variable only for the script's sake.
+bool allStartAnew() {
+  const auto has = [](const char* name) { return std::getenv(name) != nullptr; };
+  return has("TORCHELASTIC_RUN_ID") && (!has("PAPILIO_LAUNCHER") || has("PAPILIO_LAUNCH"));
+}
 
 Rendezvous meet(c10d::Store& store, const JobSecret& secret, int rank, int size,
                 const std::string& record, const std::string& hierarchy, std::uint64_t group_number,

@@ -409,6 +409,9 @@ class Group:
 
     # How the group treats faults.
 
+    def second_backend(self) -> "_C.Backend | None":
+        return self.backend._with_own_order()
+
     def train_alone(self, replicas: bool) -> None:
         """An evicted rank then runs its collectives alone instead of raising an error."""
         if second := self.find(SecondOrder):

@@ -21,11 +21,12 @@ _TIMEOUT = datetime.timedelta(seconds=120)
 def _nccl_on_this_device(store: dist.Store, rank: int, size: int, options: Any) -> Any:
     """Returns a group that connects in its first collective."""
     kind: Any = dist.ProcessGroupNCCL
-    if kind is not getattr(dist, "ProcessGroupNCCL2", None):
-        return kind(store, rank, size, options)
-    # torch's own factory would guess the device from LOCAL_RANK and connect immediately.
-    options.lazy_init = True
-    return kind(store, rank, size, options, torch.device("cuda", torch.cuda.current_device()))
+    arguments = [store, rank, size, options]
+    if kind is getattr(dist, "ProcessGroupNCCL2", None):
+        # torch's own factory would guess the device from LOCAL_RANK and connect immediately.
+        options.lazy_init = True
+        arguments.append(torch.device("cuda", torch.cuda.current_device()))
+    return kind(*arguments)
 
 
 def _options(timeout: datetime.timedelta, group: str) -> Any:

@@ -43,7 +43,7 @@ def separate_orders(process_group: Any) -> None:
     if not is_replaced(name) or "cpu:" not in _backend_names.requested(name):
         return
     group = Group.if_papilio(process_group)
-    if group and torch.cuda.device_count() and (second := group.backend._with_own_order()):
+    if group and torch.cuda.device_count() and (second := group.second_backend()):
         process_group._register_backend(_CPU, _Kind.GLOO, second)  # torch keeps one of each kind
         _merge_in_a_job(process_group)
 

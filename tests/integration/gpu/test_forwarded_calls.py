@@ -36,7 +36,7 @@ def input_of(rank, dtype=torch.float32):
 
 
 def call_each(dtype_name, strided):
-    """Returns what the calls have cost: bytes through the host, waits, votes and forwarded calls."""
+    """Returns the bytes through the host, the votes and the forwarded calls."""
     import stand_in
 
     group, rank, dtype = _groups["tp"], dist.get_rank(), getattr(torch, dtype_name)

@@ -101,8 +101,8 @@ def test_the_network_carries_the_next_batch_during_a_closing_vote(two_hosts, tmp
     assert votes == [[OPENING_VOTE + 1] * 4 + [OPENING_VOTE + 2] * 4] * 4
 
 
-def test_a_dropped_nan_in_the_first_batch_restarts_nothing(net):
-    with OnGpus(4, "nonfinite='drop'", net=net) as ranks:
+def test_a_dropped_nan_in_the_first_batch_restarts_nothing(two_hosts):
+    with OnGpus(4, "nonfinite='drop'", net=two_hosts) as ranks:
         ranks.reach("host_backend")
         for answer in ranks.apply(average_together, [NUMEL] * 12, 0):
             first, *others = answer["reports"]

@@ -63,8 +63,8 @@ def test_a_ban_holds(three):
     three.run("papilio.ban(1)", [0, 2])
     assert all(contributors(answer["report"]) == {(0, 2)} for answer in three.reduced("1"))
     three.run("papilio.unban(1)", [0, 2])
-    require_whole(answers := three.reduced("2"))
-    assert paths(answers) == {"host_backend"}
+    require_whole(three.reduced("2"))
+    three.reach("host_backend")
 
 
 def test_a_message_passes_a_sum_that_waits_for_its_receiver(three):
@@ -145,7 +145,7 @@ result = [x.cpu().unique().item(), papilio.last_report().algorithm != "host_back
     with OnGpus(2) as ranks:
         ranks.reach("host_backend")
         assert ranks.run(NAMES + source) == [[3, True]] * 2
-        await_line(ranks[1], "has no room for a copy of 33 MiB")
+        await_line(ranks[1], "has no room for a copy of 32 MiB")
 
 
 def require_staging_with_one_line(ranks, speaker, text):
@@ -196,14 +196,25 @@ result = torch.equal(x.cpu().long(), torch.arange(100_003) % 61 * 2 + 1)
         assert ranks.run(source) == [True, True]
 
 
-def test_a_program_with_nccl_groups_stages_unless_it_asks_for_nccl():
-    with OnGpus(2) as ranks:
-        ranks.reach("host_backend")
-        ranks.run("dist.new_group(backend='nccl')")
-        require_staging_with_one_line(ranks, 0, "own NCCL groups could block")
-    with OnGpus(2, "host_backend='nccl'") as ranks:
+@pytest.mark.stand_in
+@pytest.mark.parametrize(("options", "route"), [("", "nccl"), ("host_backend='nccl'", "tcp")])
+def test_beside_a_programs_nccl_groups_nccl_replaces_the_slices(two_hosts, options, route):
+    with OnGpus(4, options, net=two_hosts) as ranks:
         ranks.run("dist.new_group(backend='nccl')")
         ranks.reach("host_backend")
+        require_whole(ranks.reduced("1"))
+        calls = ranks[0].run("result = papilio.stats()['gpu']['calls']")
+        assert [name for name, count in calls.items() if count] == [route]
+
+
+@pytest.mark.nightly
+@pytest.mark.stand_in
+def test_beside_a_programs_nccl_groups_an_encrypted_group_stages(two_hosts):
+    with OnGpus(4, "encryption='on'", net=two_hosts) as ranks:
+        ranks.run("dist.new_group(backend='nccl')")
+        for _ in range(5):
+            assert paths(ranks.reduced("1")) == {"hierarchical"}
+        await_line(ranks[0], "own NCCL groups could block")
 
 
 @pytest.mark.stand_in

@@ -204,9 +204,11 @@ def test_a_trial_without_a_context_does_not_disable_a_forced_gpu_direct(two_host
     assert [verdict.startswith("inconclusive") for verdict in verdicts] == [True, True]
 
 
-def test_one_queue_for_all_streams_is_reported_once_per_host():
-    with OnGpus(2, environment={"CUDA_DEVICE_MAX_CONNECTIONS": "1"}) as ranks:
-        ranks.run("dist.new_group()")
+def test_one_queue_for_all_streams_is_reported_once_per_host_if_the_slices_need_more(net):
+    with OnGpus(4, net=net, environment={"CUDA_DEVICE_MAX_CONNECTIONS": "1"}) as ranks:
         ranks.reach("host_backend")
         require_whole(ranks.reduced("1"))
-        assert [len(lines_with(rank, "CUDA_DEVICE_MAX_CONNECTIONS=1")) for rank in ranks] == [1, 0]
+        if net:
+            await_line(ranks[2], "CUDA_DEVICE_MAX_CONNECTIONS=1")
+        lines = [len(lines_with(rank, "CUDA_DEVICE_MAX_CONNECTIONS=1")) for rank in ranks]
+        assert lines == ([1, 0, 1, 0] if net else [0] * 4)

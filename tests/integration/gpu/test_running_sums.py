@@ -1,6 +1,7 @@
 """Fault-tolerant sums that NCCL runs at once and in place, and that a running vote commits."""
 
 import os
+import select
 import signal
 import threading
 
@@ -115,25 +116,29 @@ def sum_in_that_vote():
     return sum_queued()
 
 
-STEPS = [(step, how) for step in ("contributing", "returning") for how in ("kill", "stop")]
+STEPS = [
+    (step, how) for step in ("returning", "contributing", "before") for how in ("KILL", "STOP")
+]
 
 
 @pytest.mark.parametrize(("step", "how"), tiers.cases(STEPS, ci=STEPS[:1]))
 def test_a_fault_within_a_vote(step, how, tmp_path):
-
-
+    victim = (VOTE + (step != "returning")) % 3  # only the vote's reducer returns it
+    alive = [rank for rank in range(3) if rank != victim]
     hook = tmp_path / "hook"
     os.mkfifo(f"{hook}.at")
     os.mkfifo(f"{hook}.go")
-    by_rank = {VOTE % 3: {"PAPILIO_TEST_HOOK": f"{step}:{VOTE}:{hook}"}}
-    victim, alive = VOTE % 3, [rank for rank in range(3) if rank != VOTE % 3]
-    with OnGpus(3, f"{SHORT_LIMITS}, mode='bounded'", by_rank=by_rank) as ranks:
+    by_rank = {victim: {"PAPILIO_TEST_HOOK": f"{step}:{VOTE}:{hook}"}}
+    with (
+        open(f"{hook}.at", "r+b", buffering=0) as reached,
+        open(f"{hook}.go", "r+b", buffering=0),
+        OnGpus(3, f"{SHORT_LIMITS}, mode='bounded'", by_rank=by_rank) as ranks,
+    ):
         reach_running(ranks)
         for rank in ranks:
             rank.begin(sum_in_that_vote)
-        with open(f"{hook}.at", "rb", buffering=0) as reached:
-            assert reached.read(1)
-        ranks[victim].signal(signal.SIGKILL if how == "kill" else signal.SIGSTOP)
+        assert select.select([reached], [], [], 20)[0], "the vote has not reached that step"
+        ranks[victim].signal(signal.Signals[f"SIG{how}"])
         require_equal([ranks[rank].result() for rank in alive], alive)
         reach_running(ranks, alive)
 

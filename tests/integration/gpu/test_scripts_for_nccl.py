@@ -27,4 +27,4 @@ def test_synchronize_two_orders_messages_and_split_groups(tmp_path):
     assert done.returncode == 0, done.stderr[-4000:]
     seen = json.loads((tmp_path / "seen.json").read_text())
     assert "papilio" in seen.pop("real name")
-    assert seen == {"messages": [0, 2 << 18], "name": "nccl"}
+    assert seen == {"messages": 3, "name": "nccl"}

@@ -334,7 +334,7 @@ def test_a_failed_trial_of_gpu_direct_leaves_the_job_on_tcp(two_hosts, tmp_path,
 def test_an_unknown_route_is_refused():
     with Gpus(1, init=False, environment={"PAPILIO_GPU_ROUTE": "pigeon"}) as ranks:
         answer = ranks[0].call("init")
-    assert "PAPILIO_GPU_ROUTE='pigeon'" in answer["text"] and "rdma or direct" in answer["text"]
+    assert "PAPILIO_GPU_ROUTE='pigeon'" in answer["text"] and "direct or nccl" in answer["text"]
 
 
 def test_ranks_stay_in_step_after_one_has_timed_out(two_hosts):

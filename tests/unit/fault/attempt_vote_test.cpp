@@ -44,6 +44,11 @@ struct AttemptVote : testing::Test {
                        .result = 99});
     }
     connect();
+    regardOnlyVotersAsLive();
+  }
+
+  void regardOnlyVotersAsLive() {
+    for (HostBallot& ballot : votes) ballot.live = digestOf(votersOf(votes));
   }
 
   void connect() {
@@ -81,7 +86,9 @@ TEST_F(AttemptVote, RanksThatHaveNotVotedBelongToNoNode) {
   votes[0] = {};
   votes[4] = {};
   EXPECT_EQ(nodes(), (RankLists{{1, 2}, {3}, {5}}));
-  EXPECT_TRUE(isWorthVoting(votes, rules));
+  EXPECT_EQ(worthOf(votes, rules), Worth::unknown);
+  regardOnlyVotersAsLive();
+  EXPECT_EQ(worthOf(votes, rules), Worth::yes);
 }
 
 TEST_F(AttemptVote, AHostWithoutNcclIsSplitWhileAnotherHasIt) {
@@ -94,7 +101,7 @@ TEST_F(AttemptVote, AHostWithoutNcclIsSplitWhileAnotherHasIt) {
 TEST_F(AttemptVote, WithoutAnyNcclHostsAreSplitOnlyInAFlatGroup) {
   for (HostBallot& ballot : votes) ballot.gpu = 0;
   EXPECT_EQ(nodes(), RankLists{});
-  EXPECT_FALSE(isWorthVoting(votes, rules));
+  EXPECT_EQ(worthOf(votes, rules), Worth::no);
   EXPECT_EQ(plan().calls, 0U);
   EXPECT_EQ(plan().network, Network::close);
   rules.flat = true;
@@ -109,15 +116,16 @@ TEST_F(AttemptVote, HostsOfOneRankNeedTheKernelsAndAPeer) {
   EXPECT_EQ(nodes(), (RankLists{{0}, {1}}));
   EXPECT_EQ(plan().calls, 1U);
   rules.kernels = false;
-  EXPECT_FALSE(isWorthVoting(votes, rules));
+  EXPECT_EQ(worthOf(votes, rules), Worth::no);
   rules.kernels = true;
   votes[1] = {};
-  EXPECT_FALSE(isWorthVoting(votes, rules));
+  regardOnlyVotersAsLive();
+  EXPECT_EQ(worthOf(votes, rules), Worth::no);
 }
 
 TEST_F(AttemptVote, WithoutKernelsOnlyASingleHostMakesAnAttempt) {
   rules.kernels = false;
-  EXPECT_TRUE(isWorthVoting(votes, rules));
+  EXPECT_EQ(worthOf(votes, rules), Worth::yes);
   EXPECT_EQ(plan().calls, 0U);
   EXPECT_EQ(plan().network, Network::close);
   place({0, 0});
@@ -127,7 +135,7 @@ TEST_F(AttemptVote, WithoutKernelsOnlyASingleHostMakesAnAttempt) {
 
 TEST_F(AttemptVote, OneCpuTensorMakesTheVoteUseless) {
   votes[5].on_device = 0;
-  EXPECT_FALSE(isWorthVoting(votes, rules));
+  EXPECT_EQ(worthOf(votes, rules), Worth::cpu_tensor);
 }
 
 TEST_F(AttemptVote, TheDigestOfTheNodesCoversTheirRanksButNotTheirWeights) {

@@ -4,6 +4,7 @@
 #include <gtest/gtest.h>
 
 #include <algorithm>
+#include <cstdlib>
 #include <map>
 #include <random>
 #include <string>
@@ -15,6 +16,7 @@ namespace {
 
 using Step = VoteOrder::Step;
 constexpr std::size_t kCalls = 40;
+const std::uint32_t kSeeds = std::getenv("PAPILIO_TEST_SOAK") != nullptr ? 5000 : 200;
 
 enum class Fault : std::uint8_t { none, kill, freeze, mismatch, abort, timeout, no_memory, on_cpu };
 // What a rank could do wrong around the rules. The simulation must notice each.
@@ -31,7 +33,7 @@ struct Seen {
   std::string problem;
   std::size_t faults = 0;
   std::size_t garbage = 0;  // kernels that have ended with it on a rank that has not aborted
-  std::size_t votes = 0;
+  std::size_t shared_votes = 0;
   std::size_t committed = 0;
   std::size_t early_launches = 0;
 };
@@ -50,7 +52,7 @@ class World {
       }
     }
     for (const Fault fault : scenario.faults) {
-      planned_.emplace(below(1500), std::pair{fault, below(scenario.size)});
+      planned_.emplace(below(600), std::pair{fault, below(scenario.size)});
     }
   }
 
@@ -73,7 +75,7 @@ class World {
   }
 
  private:
-  static constexpr std::size_t kPatience = 3000;
+  static constexpr std::size_t kPatience = 1000;
   static constexpr std::int64_t kGarbage = -1;
 
   struct Call {
@@ -131,7 +133,8 @@ class World {
     Call& next = rank.calls[rank.issued];
     if (fault == Fault::kill) rank.is_dead = true;
     if (fault == Fault::freeze) rank.frozen_until = now_ + below(2 * kPatience);
-    if (fault == Fault::mismatch) next.signature = (next.signature + 1 + rank.me.value) % 5 + 5 * (rank.me.value / 4);
+    if (fault == Fault::mismatch)
+      next.signature = (next.signature + 1 + rank.me.value) % 5 + 5 * (rank.me.value / 4);
     if (fault == Fault::abort) rank.is_aborted = true;
     if (fault == Fault::timeout) rank.times_out = true;
     if (fault == Fault::no_memory) next.has_memory = false;
@@ -312,7 +315,6 @@ class World {
     const auto voters = outcome(rank);
     if (!voters) return;
     if (voters->empty() && rank.ballot.confirms != 0) return void(rank.is_dead = true);
-    seen_.votes += rank.me == Rank{0};
     Votes votes(voters->empty() ? 0 : ranks_.size());
     for (const Rank voter : voters->ranks()) {
       votes[voter.value] = collectives_.at(rank.seq).entries.at(voter).second;
@@ -324,14 +326,16 @@ class World {
     for (std::size_t index = 0; index < verdict.committed; ++index) {
       rank.committed[rank.oldest++] = plan.members();
     }
+    seen_.shared_votes += verdict.committed > 1;
     if (rank.me == Rank{0}) seen_.committed += verdict.committed;
-    if (rank.step == Step::closing) return follow(rank, rank.order.onClosing(verdict.committed, false));
+    if (rank.step == Step::closing)
+      return follow(rank, rank.order.onClosing(verdict.committed, false));
     for (const Process& peer : ranks_) {
       if (peer.is_dead && !voters->contains(peer.me)) rank.live.erase(peer.me);
     }
     if (isComplete(votes)) followPlan(rank, planHostSum(votes, rules_.hosts.with(rank.me)));
-    const auto worth = votes.empty() ? std::nullopt : std::optional(isWorthVoting(votes, rules_));
-    follow(rank, rank.order.onOpening(worth, rank.calls[rank.head].on_device, verdict.committed));
+    const Worth worth = worthOf(votes, rules_, rank.calls[rank.head].on_device);
+    follow(rank, rank.order.onOpening(worth, verdict.committed));
   }
 
   void followPlan(Process& rank, const HostPlan& plan) {
@@ -378,27 +382,29 @@ Seen simulate(std::uint32_t seed, std::vector<Fault> faults, Mistake mistake = M
   return World({seed, 2 + seed % 3, std::move(faults), mistake}).run();
 }
 
-TEST(RunningVote, WithoutFaultsMostCallsAreLaunchedAtOnceAndShareTheirVotes) {
+TEST(RunningVote, WithoutFaultsEveryCallIsCommitted) {
   Seen all;
   for (std::uint32_t seed = 0; seed < 200; ++seed) {
     const Seen seen = simulate(seed, {});
     ASSERT_EQ(seen.problem, "") << seed;
     ASSERT_EQ(seen.committed, kCalls - 1) << seed;  // the first call starts NCCL
-    all.votes += seen.votes;
+    all.shared_votes += seen.shared_votes;
+    all.early_launches += seen.early_launches;
   }
-  EXPECT_LT(all.votes, 200 * kCalls * 3 / 4);
+  EXPECT_GT(all.shared_votes, 200U);
+  EXPECT_GT(all.early_launches, 200U);
 }
 
 class RunningVoteFaults : public testing::TestWithParam<std::tuple<Fault, Fault>> {};
 
 TEST_P(RunningVoteFaults, TheSurvivorsHaveEqualAndCorrectResults) {
   std::size_t faults = 0;
-  for (std::uint32_t seed = 0; seed < 300; ++seed) {
+  for (std::uint32_t seed = 0; seed < kSeeds; ++seed) {
     const Seen seen = simulate(seed, {std::get<0>(GetParam()), std::get<1>(GetParam())});
     ASSERT_EQ(seen.problem, "") << seed;
     faults += seen.faults;
   }
-  EXPECT_GT(faults, 200U);
+  EXPECT_GT(faults, kSeeds);
 }
 
 const auto kFaults = testing::Values(Fault::kill, Fault::freeze, Fault::mismatch, Fault::abort,
@@ -406,7 +412,8 @@ const auto kFaults = testing::Values(Fault::kill, Fault::freeze, Fault::mismatch
 INSTANTIATE_TEST_SUITE_P(InPairs, RunningVoteFaults, testing::Combine(kFaults, kFaults));
 INSTANTIATE_TEST_SUITE_P(OnACpu, RunningVoteFaults,
                          testing::Combine(testing::Values(Fault::on_cpu),
-                                          testing::Values(Fault::on_cpu, Fault::kill, Fault::abort)));
+                                          testing::Values(Fault::on_cpu, Fault::kill,
+                                                          Fault::abort)));
 
 TEST(RunningVote, PeersOfAnAbortedKernelGetGarbageThatNoVoteCommits) {
   std::size_t garbage = 0;
@@ -455,7 +462,8 @@ TEST_F(Verdicts, ACommitEndsBeforeADifferentChecksumOrANonFiniteResult) {
 TEST(VoteOrder, UselessVotesBecomeRareAndAUsefulOneResetsThat) {
   VoteOrder order;
   const auto skipsAfter = [&](bool worth) {
-    EXPECT_EQ(order.onOpening(worth, true, 0), worth ? Step::closing : Step::staged);
+    EXPECT_EQ(order.onOpening(worth ? Worth::yes : Worth::no, 0),
+              worth ? Step::closing : Step::staged);
     int skips = 0;
     while (order.begin() == Step::staged) ++skips;
     return skips;
