@@ -69,8 +69,9 @@ void Forwarder::Channels::requirePeers(std::map<const Channel*, Duration>& stran
   ContributorSet gone;
   for (const engine::PeerInfo& peer : group->peers()) {
     using enum fault::PeerState;
-    if (peer.state == dead) failed.insert(peer.rank);
-    if (peer.state == dead || peer.state == left) gone.insert(peer.rank);
+    if (peer.state == live || peer.state == blacklisted || peer.state == self) continue;
+    gone.insert(peer.rank);
+    if (peer.state != left) failed.insert(peer.rank);
   }
   {
     const std::lock_guard lock(mutex_);
@@ -83,7 +84,7 @@ void Forwarder::Channels::requirePeers(std::map<const Channel*, Duration>& stran
     const bool has_died = !(missing & failed).empty();
     if (spent < (has_died ? kAfterDeath : kAfterDeparture)) continue;
     exitBecause(c10::str("a call of group ", name_, " on its GPU needs rank ",
-                         fault::listed(missing), has_died ? ", which has died" : ", which has left",
+                         fault::listed(missing), has_died ? ", which has died or was evicted" : ", which has left",
                          engine::globalRanksNote(name_),
                          ". See that rank's log, and start the job again from its checkpoint, as "
                          "`papilio run --restarts K` does. To get PeerFailed instead, make such "
