@@ -24,6 +24,7 @@ _MOST_ENTRIES = 5000  # of one folder; a larger one holds data
 _LARGEST = 4 << 20  # bytes of a file
 _DEPTH_WITHOUT_CODE = 2  # folders in a row, as in src/company/package
 _INSTALLED = ("site-packages", "dist-packages", "node_modules", "__pycache__")
+_CLOCK_SKEW = 600.0  # seconds by which a file server may be late
 _LISTED = 3  # files in a message
 
 
@@ -70,6 +71,12 @@ def _read(path: str) -> bytes | None:
     return None
 
 
+def _modified(path: str) -> float:
+    with contextlib.suppress(OSError):
+        return os.path.getmtime(path)
+    return 0.0
+
+
 def _was_imported(path: str) -> bool | None:
     """Whether Python has last compiled the file as it is now. None if it has left no trace."""
     with contextlib.suppress(OSError), open(importlib.util.cache_from_source(path), "rb") as cached:
@@ -84,6 +91,7 @@ class FirstCode:
         """``script`` is None if the ranks run a module."""
         self._sources: dict[str, bytes] = {}
         self._script = os.path.realpath(script) if script else None
+        self._began = time.time() - _CLOCK_SKEW
         self._is_settled = False
         self._is_complete = True
         self._folder: pathlib.Path | None = None
@@ -107,7 +115,8 @@ class FirstCode:
             return
         self._is_settled = True
         for path, first in self._sources.items():
-            if path != self._script and (content := _read(path)) not in (None, first):
+            is_new = path != self._script and _modified(path) >= self._began
+            if is_new and (content := _read(path)) not in (None, first):
                 was_imported = _was_imported(path)
                 if was_imported or (has_begun and was_imported is None):
                     self._sources[path] = content or b""
