@@ -288,7 +288,9 @@ def follow_advice(plan, status, output, is_stuck, touch=id):
 class Promises:
     """Takes the events of a run in their order, and raises AssertionError."""
 
-    def __init__(self, plan):
+    def __init__(self, plan, steps_to_protect=3):
+        """A save must survive any fault after so many steps, also where torchrun loses it."""
+        self._steps_to_protect = steps_to_protect
         self.faults = 0
         self.starts = 0
         self.is_stuck = False  # the first save was cut off, which only the script has found out
@@ -334,8 +336,7 @@ class Promises:
             self._saved_by_survivors.add(value)
         elif kind == "step" and rank == 0:
             self._step, self._has_stepped, self._faults_without_step = value, True, 0
-            # By then, the launcher has had time to protect it.
-            if self.is_intact and value >= self._saved[1] + 3:
+            if self.is_intact and value >= self._saved[1] + self._steps_to_protect:
                 self._floor = max(self._floor, self._saved[0])
         elif kind == "ends":
             self._ended[rank] = value

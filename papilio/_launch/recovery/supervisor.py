@@ -56,7 +56,7 @@ class Supervisor:
         self._stopwatch = stopwatch
         self._step = 0
         self._listed_tick = -1
-        self._listed_at = self._next_listing = 0.0
+        self._listed_at = self._next_listing = self._listing_time = 0.0
         self._has_spawned = False
 
     def on_note(self, rank: int, note: Note) -> None:
@@ -104,7 +104,9 @@ class Supervisor:
         began = self._stopwatch()
         answer = watcher.look(now, pids, self._ranks)
         self._listed_tick, self._listed_at = tick, now
-        self._next_listing = now + (self._stopwatch() - began) / _SHARE_OF_TIME
+        # On a busy host, a single listing may take long for no reason of its own.
+        before, self._listing_time = self._listing_time, self._stopwatch() - began
+        self._next_listing = now + min(before, self._listing_time) / _SHARE_OF_TIME
         if is_paused and (answer is Answer.RELEASE or not self.table.wants_pauses):
             self.table.release()
             return False

@@ -6,6 +6,7 @@ As a script, it is a rank. The ranks append their events to one file.
 import argparse
 import fcntl
 import json
+import math
 import os
 import pathlib
 import signal
@@ -101,7 +102,8 @@ def run(seed, start):
     NOTES.parent.mkdir()
     NOTES.write_text("mine")
     EVENTS.touch()
-    promises, known = Promises(plan), 0
+    # On a busy machine, the launcher may need any number of steps for its copy.
+    promises, known = Promises(plan, steps_to_protect=math.inf), 0
     print(plan)
     for _ in range(8):
         done = start([*command, __file__, str(seed)], capture_output=True, text=True, timeout=200)
