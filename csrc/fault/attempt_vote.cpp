@@ -53,6 +53,9 @@ bool planNetwork(const Votes& votes, AttemptPlan& plan) {
   if (network.members != digestOf(plan.nodes) || !allBallots(votes, members, has_it)) {
     plan.offers = (1U << kGpuRoutes) - 1;
     members.forEach([&](Rank rank) { plan.offers &= votes[rank.value].offers; });
+    plan.competes = allBallots(votes, members, [](const HostBallot& ballot) {
+      return ballot.nccl_route != NcclRoute::unavailable;
+    });
     if (plan.offers != 0) plan.network = AttemptPlan::Network::connect;
     return false;
   }

@@ -49,6 +49,7 @@ struct AttemptPlan {
   Nodes nodes;
   Network network = Network::close;
   std::uint8_t offers = 0;  // the routes to test with `connect`
+  bool competes = false;    // NCCL may replace them
   GpuRoute route = GpuRoute::tcp;
   std::size_t calls = 0;  // that the vote opens; 0 if there is no attempt
 

@@ -39,8 +39,7 @@ class RunningVote {
   bool hasRoom() const { return launched_ < kMaxOpenCalls; }
   void onLaunch() { ++launched_; }
 
-  // An aborted kernel ends like any other. `finished` must therefore have been read before the
-  // ballot has found the communicator intact.
+  // `finished` must have been read before any abort of this rank has begun.
   void describe(HostBallot& ballot, std::span<const Finished> finished) const;
   void onVerdict(const RunVerdict& verdict);
   // Whether a vote has let the oldest call proceed.

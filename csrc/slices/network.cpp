@@ -150,7 +150,7 @@ class Network::Worker {
   }
 
   Tested test(Route& route) {
-    const bool measures = std::popcount(config_.routes) > 1;
+    const bool measures = std::popcount(config_.routes) > 1 || config_.competes;
     const Interrupt interrupt = within(testLimit(), "its self-test");
     return {true, testRoute(config_.plan, config_.device, route, measures, interrupt), ""};
   }

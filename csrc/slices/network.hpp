@@ -26,6 +26,7 @@ class Network {
     // `socket` is connected to a peer. Throws if the route is not available.
     std::function<std::unique_ptr<AddressedRoute>(fault::GpuRoute route, Rail rail, int socket)>
         open_route;
+    bool competes = false;  // with NCCL, so even a single route is timed
   };
   struct Tested {
     bool passed = false;

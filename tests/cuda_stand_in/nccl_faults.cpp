@@ -59,7 +59,10 @@ void sufferAfterKernel(const std::string& fault, const Output& output, Communica
   if (fault == "kill") std::raise(SIGKILL);
   if (fault == "stop") std::raise(SIGSTOP);
   if (fault == "fail") machine().fail(kInjectedError);
-  if (fault == "error") communicator.error = kSystemError;
+  if (fault == "error") {
+    communicator.error = kSystemError;
+    machine().count("nccl_errors");
+  }
   if (fault == "error" || fault == "hang") communicator.awaitAbort();
 }
 

@@ -75,19 +75,28 @@ class Communicator::State {
     }
   }
 
-  bool sumInStream(const at::Tensor& values, bool averages) try {
-    const auto open = whileOpen();
-    Tensors tensors{values};
-    c10d::AllreduceOptions options;
-    options.reduceOp = averages ? c10d::ReduceOp::AVG : c10d::ReduceOp::SUM;
-    options.asyncOp = false;
-    const auto work = backend_->allreduce(tensors, options);
-    if (!work) return true;
-    // Without its watchdog, NCCL's wait() would block the caller.
-    is_nccl_ ? work->synchronize() : void(work->wait());
-    return true;
-  } catch (const std::exception&) {
-    fail(std::current_exception());
+  bool sumInStream(const at::Tensor& values, bool averages) {
+    const std::lock_guard calling(calling_);
+    if (closed_) return false;
+    try {
+      Tensors tensors{values};
+      c10d::AllreduceOptions options;
+      options.reduceOp = averages ? c10d::ReduceOp::AVG : c10d::ReduceOp::SUM;
+      options.asyncOp = false;
+      const auto work = backend_->allreduce(tensors, options);
+      // Without its watchdog, NCCL's wait() would block the caller.
+      if (work) is_nccl_ ? work->synchronize() : void(work->wait());
+      return true;
+    } catch (const std::exception&) {
+      fail(std::current_exception());
+      return false;
+    }
+  }
+
+  bool isIntact(Duration limit) {
+    for (Duration waited{}; !closed_ && waited < limit; waited += kPeerCheckPeriod) {
+      if (const std::unique_lock idle(calling_, kPeerCheckPeriod); idle) return !closed_;
+    }
     return false;
   }
 
@@ -322,6 +331,7 @@ void Communicator::close() {
 c10::Device Communicator::device() const { return state_->device(); }
 
 bool Communicator::isClosed() const { return state_->isClosed(); }
+bool Communicator::isIntact(Duration limit) const { return state_->isIntact(limit); }
 std::string Communicator::error() const { return state_->error(); }
 std::uint32_t Communicator::testTime() const { return state_->testTime(); }
 void Communicator::supervise(std::optional<Phase> phase) { state_->supervise(phase); }

@@ -65,8 +65,10 @@ class Communicator {
   std::shared_future<void> allGather(at::Tensor whole, at::Tensor slice, OnEnd on_end);
   // Fails all open and later calls, and aborts the backend. So does the failure of any call.
   void close();
-  // It turns true before the abort begins.
   bool isClosed() const;
+  // Returns true only if no abort has begun before this call. torch aborts within a launch that
+  // finds an error, so this waits up to `limit` for a launch in progress.
+  bool isIntact(Duration limit) const;
   std::string error() const;  // of a closed one
   const std::shared_future<void>& ended() const { return ended_; }
 

@@ -143,7 +143,8 @@ void NetworkLink::follow(const fault::AttemptPlan& plan, Seq vote,
                                            config_.patience,
                                            support_.get().rail,
                                            open_socket,
-                                           open_route});
+                                           open_route,
+                                           plan.competes});
 }
 
 fault::GpuRoute NetworkLink::expectedRoute() const {

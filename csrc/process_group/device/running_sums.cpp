@@ -182,15 +182,18 @@ bool RunningSums::await(GpuCall& call, const Ballots& ballots, bool is_closing) 
   return !is_given_up();
 }
 
+// An aborted kernel ends like any other, and its marks follow.
 RunningSums::Finished RunningSums::finished() {
-  const std::lock_guard lock(mutex_);
+  std::unique_lock lock(mutex_);
   Finished out;
   for (const Entry& entry : entries_ | std::views::take(vote_.launched())) {
     const Marks marks = marksOf(entry);
     if (marks.has_finished == 0) break;
     out.push_back({static_cast<std::uint32_t>(marks.checksum), !std::isfinite(marks.magnitude)});
   }
-  return out;
+  const auto communicator = terms_.communicator;
+  lock.unlock();
+  return !out.empty() && communicator->isIntact(patience_ / 2) ? out : Finished{};
 }
 
 void RunningSums::describe(fault::HostBallot& ballot, const Finished& finished) {

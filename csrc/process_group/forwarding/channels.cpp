@@ -84,7 +84,8 @@ void Forwarder::Channels::requirePeers(std::map<const Channel*, Duration>& stran
     const bool has_died = !(missing & failed).empty();
     if (spent < (has_died ? kAfterDeath : kAfterDeparture)) continue;
     exitBecause(c10::str("a call of group ", name_, " on its GPU needs rank ",
-                         fault::listed(missing), has_died ? ", which has died or was evicted" : ", which has left",
+                         fault::listed(missing),
+                         has_died ? ", which has died or was evicted" : ", which has left",
                          engine::globalRanksNote(name_),
                          ". See that rank's log, and start the job again from its checkpoint, as "
                          "`papilio run --restarts K` does. To get PeerFailed instead, make such "

@@ -7,7 +7,7 @@ import pytest
 import tiers
 import torch
 import torch.distributed as dist
-from cluster import RankDied
+from cluster import RankDied, wait_until
 from device_ranks import LIMIT, SHORT_LIMITS, OnGpus, lines_with
 from scripts import await_line
 
@@ -195,6 +195,28 @@ def test_a_death_in_such_a_call_ends_the_process_before_it_sees_an_output(tmp_pa
         with pytest.raises(RankDied, match="needs rank 1, which has died"):
             ranks[0].result()
         assert [rank.wait() for rank in ranks] == [1, -signal.SIGKILL]
+    assert not (tmp_path / "saved").exists()
+
+
+def save_whatever_happens(path):
+    import stand_in
+
+    part, whole = torch.zeros(NUMEL, device="cuda"), torch.ones(2 * NUMEL, device="cuda")
+    stand_in.spoil_nccl("error")
+    dist.reduce_scatter_tensor(part, whole)
+    wait_until(lambda: stand_in.counts()["nccl_errors"], LIMIT)
+    try:
+        dist.reduce_scatter_tensor(torch.empty_like(part), whole)
+    finally:
+        torch.save(part.cpu(), path)
+
+
+def test_an_error_of_nccl_ends_the_process_before_it_sees_an_output(tmp_path):
+    with OnGpus(2) as ranks:
+        ranks.apply(scatter_and_save, os.devnull)
+        ranks[1].begin(scatter_and_save, os.devnull)
+        ranks[0].begin(save_whatever_happens, str(tmp_path / "saved"))
+        assert ranks[0].wait(LIMIT) != 0
     assert not (tmp_path / "saved").exists()
 
 

@@ -107,6 +107,28 @@ def test_a_fault_while_a_peer_gets_garbage_leaves_equal_and_correct_bits(fault, 
         assert ranks.counts("nccl_uses_after_abort", alive) == [0] * len(alive)
 
 
+def sum_until_a_launch_finds_the_error():
+    import stand_in
+
+    def launch_more():
+        wait_until(lambda: stand_in.counts()["nccl_errors"] or dist.get_rank() != 1, LIMIT)
+        works.append(dist.all_reduce(torch.ones(NUMEL, device="cuda"), async_op=True))
+
+    works = []
+    answers = sum_queued([NUMEL], before_waiting=launch_more)
+    works[0].wait()
+    return answers
+
+
+def test_a_sum_that_torch_aborts_within_a_later_launch_is_not_committed():
+    """The abort releases the kernel 20 ms before that launch raises its error."""
+    with OnGpus(2) as ranks:
+        reach_running(ranks)
+        ranks.apply(arm, "error", 0, ranks=[1])
+        require_equal(ranks.apply(sum_until_a_launch_finds_the_error), [0, 1])
+        assert ranks.gpu_stats("repeated") == [1, 1]
+
+
 VOTE = 900  # The engine's hook needs the number of a collective in advance.
 
 
@@ -227,7 +249,7 @@ def test_nccl_can_be_the_route_between_hosts_and_its_results_are_compared(two_ho
 @pytest.mark.nightly
 @pytest.mark.parametrize("winner", ["nccl", "tcp"])
 def test_nccl_stays_the_route_only_if_it_is_clearly_faster(two_hosts, winner):
-    """A slow link holds back TCP, but not the stand-in's NCCL."""
+    """A slow link holds back TCP, and slow kernels hold back the stand-in's NCCL."""
     if winner == "nccl":
         two_hosts.limit(0, "200mbit")
     with OnGpus(2, net=two_hosts, environment={"PAPILIO_GPU_ROUTE": "fastest"}) as ranks:
@@ -239,9 +261,10 @@ def test_nccl_stays_the_route_only_if_it_is_clearly_faster(two_hosts, winner):
 
         wait_until(lambda: has_used("tcp"), LIMIT)
         if winner == "tcp":
-            ranks.run("import stand_in; stand_in.set_kernel_wait(0.3)")
-        wait_until(lambda: has_used("nccl"), LIMIT)
-        ranks.run("import stand_in; stand_in.set_kernel_wait(0)")
+            ranks.run("import stand_in; stand_in.set_kernel_wait(0.5)")
+            wait_until(lambda: not has_used("tcp") and min(ranks.counts("nccl_aborts")), LIMIT)
+            ranks.run("import stand_in; stand_in.set_kernel_wait(0)")
         wait_until(lambda: has_used(winner), LIMIT)
         assert all(has_used(winner) for _ in range(10))
+        assert ranks.counts("nccl_communicators") == [1, 1]
         assert not lines_with(ranks[0], "failed")
