@@ -18,9 +18,9 @@ seen = {}
 
 for synchronize in (torch.cuda.synchronize, torch.accelerator.synchronize):
     tensor = torch.ones(1 << 20, device="cuda")
-    work = dist.all_reduce(tensor, async_op=True)
+    dist.all_reduce(tensor, async_op=True).get_future().then(lambda done: done.value()[0].mul_(10))
     synchronize()
-    assert tensor[-1].item() == size
+    assert tensor[-1].item() == 10 * size
 
 # The ranks issue the calls of the two backends in different orders.
 on_cpu, on_gpu = torch.ones(100), torch.ones(50, device="cuda")

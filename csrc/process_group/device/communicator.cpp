@@ -79,13 +79,16 @@ class Communicator::State {
     const std::lock_guard calling(calling_);
     if (closed_) return false;
     try {
-      Tensors tensors{values};
+      Tensors tensors{at::for_blob(values.data_ptr(), values.sizes())
+                          .options(values.options())
+                          .target_device(values.device())
+                          .make_tensor()};  // the Work must not keep the script's memory
       c10d::AllreduceOptions options;
       options.reduceOp = averages ? c10d::ReduceOp::AVG : c10d::ReduceOp::SUM;
       options.asyncOp = false;
-      const auto work = backend_->allreduce(tensors, options);
+      last_sum_ = backend_->allreduce(tensors, options);
       // Without its watchdog, NCCL's wait() would block the caller.
-      if (work) is_nccl_ ? work->synchronize() : void(work->wait());
+      if (last_sum_) is_nccl_ ? last_sum_->synchronize() : void(last_sum_->wait());
       return true;
     } catch (const std::exception&) {
       fail(std::current_exception());
@@ -118,11 +121,13 @@ class Communicator::State {
     } catch (const std::exception&) {
       fail(std::current_exception());
     }
+    retireLastSum();
     abortOnce();  // releases a worker that is blocked in the backend
     worker.join();
     abortOnce();  // the worker may have been creating the backend
     const std::lock_guard idle(calling_);
     finalize();
+    last_sum_.reset();
     backend_.reset();
     if (stuck_) new std::deque<Call>(launched_);  // the device may still write to their tensors
     launched_.clear();
@@ -266,6 +271,20 @@ class Communicator::State {
     return true;
   }
 
+  // Only wait() removes a finished sum from torch's queue, in which an abort would make it an
+  // error.
+  void retireLastSum() try {
+    std::unique_lock lock(mutex_);
+    if (wait_) return;
+    lock.unlock();
+    const std::unique_lock idle(calling_, std::try_to_lock);
+    if (!idle || !last_sum_) return;
+    adoptDevice(config_.device);
+    if (last_sum_->isCompleted()) last_sum_->wait();
+  } catch (const std::exception& error) {
+    TORCH_WARN("papilio: host_backend has failed after its last sum: ", error.what());
+  }
+
   void abortOnce() {
     const std::lock_guard lock(creating_);
     if (!backend_ || std::exchange(aborted_, true)) return;
@@ -313,6 +332,7 @@ class Communicator::State {
   std::mutex creating_;       // orders the creation of the backend and its abort
   c10::intrusive_ptr<c10d::Backend> backend_;
   std::deque<Call> launched_;  // an unfinished call writes to its tensors until the abort
+  c10::intrusive_ptr<c10d::Work> last_sum_;  // of sumInStream()
   bool aborted_ = false;
   bool stuck_ = false;  // the abort failed
 };

@@ -224,7 +224,7 @@ bool WorkPapilio::wait(std::chrono::milliseconds timeout) {
   if (device_) began = std::max(began, deviceCaughtUp().load());
   timeWaitedByThread() += std::chrono::steady_clock::now() - began;
   endRecording();
-  synchronize();
+  unregister();
   if (!error) return true;
   if (device_) device_->abandon();
   std::rethrow_exception(makeException(context_, seq_, error));
@@ -282,7 +282,10 @@ int WorkPapilio::sourceRank() const {
   return static_cast<int>(completion_->peer->value);
 }
 
-void WorkPapilio::synchronize() {
+// With NCCL, the stream's later work sees the result.
+void WorkPapilio::synchronize() { device_ ? blockCurrentStream() : unregister(); }
+
+void WorkPapilio::unregister() {
   if (c10d::allow_inflight_collective_as_graph_input()) {
     c10d::unregister_work(c10::intrusive_ptr<WorkPapilio>::unsafe_reclaim_from_nonowning(this));
   }

@@ -86,6 +86,7 @@ class WorkPapilio final : public compat::Work {
   void completeFutures();
   fault::RoundError waitOnHost(std::chrono::milliseconds timeout);
   bool untold() const;
+  void unregister();
   void endRecording();  // of a profiler
   void cancelAndWait(const std::string& why);
 

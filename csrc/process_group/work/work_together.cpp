@@ -120,12 +120,17 @@ bool WorkTogether::wait(std::chrono::milliseconds timeout) {
     }
   }
   recording_->end();
-  synchronize();
+  unregister();
   if (first) std::rethrow_exception(first);
   return true;
 }
 
 void WorkTogether::synchronize() {
+  for (const auto& part : parts_) part->synchronize();
+  unregister();
+}
+
+void WorkTogether::unregister() {
   if (c10d::allow_inflight_collective_as_graph_input()) {
     c10d::unregister_work(c10::intrusive_ptr<WorkTogether>::unsafe_reclaim_from_nonowning(this));
   }

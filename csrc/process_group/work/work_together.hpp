@@ -44,6 +44,8 @@ class WorkTogether final : public compat::Work {
   // Ended before anybody knows of the end: the profiler may be gone then.
   class Recording;
 
+  void unregister();
+
   const std::vector<Part> parts_;
   const std::shared_ptr<Recording> recording_;
   const std::vector<at::Tensor> outputs_;

@@ -15,7 +15,13 @@ import torch.distributed as dist
 
 from papilio import _native
 from papilio._backend.group.group import Group
-from papilio._backend.runtime import _gpu_trial, _kernels, _nccl_environment, _nccl_groups
+from papilio._backend.runtime import (
+    _callbacks,
+    _gpu_trial,
+    _kernels,
+    _nccl_environment,
+    _nccl_groups,
+)
 from papilio._log import logger
 from papilio._options import log
 
@@ -34,6 +40,7 @@ def install() -> None:
     )
     if sees_gpu:
         _nccl_environment.add_variables()
+        _callbacks.install()
 
 
 def before_group(gpu_direct: str) -> None:

@@ -11,7 +11,7 @@ import torch.distributed as dist
 
 from papilio import _native
 from papilio._backend.group.group import Group, SecondOrder
-from papilio._backend.runtime import _backend_names
+from papilio._backend.runtime import _backend_names, _callbacks
 
 _CPU = torch.device("cpu")
 _Kind = dist.ProcessGroup.BackendType
@@ -63,6 +63,7 @@ def _after_open_calls(synchronize: Callable[..., None]) -> Callable[..., None]:
     def wait_and_synchronize(*arguments: Any) -> None:
         if _native.load.cache_info().currsize:
             _native.load().await_gpu_calls()
+            _callbacks.await_all()
         synchronize(*arguments)
 
     return wait_and_synchronize

@@ -268,3 +268,38 @@ def test_nccl_stays_the_route_only_if_it_is_clearly_faster(two_hosts, winner):
         assert all(has_used(winner) for _ in range(10))
         assert ranks.counts("nccl_communicators") == [1, 1]
         assert not lines_with(ranks[0], "failed")
+
+
+def sum_in_a_callback():
+    import cuda_device
+
+    first, second, third = (torch.full((NUMEL,), 10.0**k, device="cuda") for k in range(3))
+    threading.Timer(0.1, cuda_device.hold().open).start()
+    work = dist.all_reduce(first, async_op=True)
+    chained = work.get_future().then(lambda future: future.value())
+    chained = chained.then(lambda _: dist.all_reduce(second))
+    if dist.get_rank() == 0:
+        chained.wait()
+    dist.all_reduce(third, async_op=True).synchronize()
+    return [tensor.cpu().unique().item() for tensor in (first, second, third)]
+
+
+def chain_behind_a_busy_gpu():
+    import cuda_device
+
+    tensor, size = torch.ones(NUMEL, device="cuda"), 2
+    gate = cuda_device.hold()
+    future = dist.all_reduce(tensor, async_op=True).get_future()
+    chained = future.then(lambda done: done.value()[0].div_(size))
+    gate.open()
+    return chained.wait().cpu().unique().item()
+
+
+def test_callbacks_keep_the_scripts_order_and_a_clean_end_is_silent():
+    with OnGpus(2) as ranks:
+        reach_running(ranks)
+        assert ranks.apply(sum_in_a_callback) == [[2, 20, 200]] * 2
+        assert ranks.apply(chain_behind_a_busy_gpu) == [1, 1]
+        ranks.run("dist.destroy_process_group(); import sys; print('ended', file=sys.stderr)")
+        await_line(ranks[0], "ended")
+        assert not lines_with(ranks[0], "NCCL")
