@@ -72,7 +72,7 @@ MUTANTS = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("first", tiers.cases(range(0, 1000, 20), quick=[0], ci=[20, 40, 60]))
+@pytest.mark.parametrize("first", tiers.cases(range(0, 1000, 20), quick=[0], ci=[20]))
 def test_simulated_runs(first):
     worlds = [simulate(seed) for seed in range(first, first + 20)]
     assert sum(world.promises.faults for world in worlds) >= 20
@@ -92,7 +92,7 @@ def test_the_simulation_fails_without_the_rule(rule):
     pytest.fail("the simulation has not noticed")
 
 
-@pytest.mark.parametrize("seed", tiers.cases(range(50), ci=[1, 2, 14]))
+@pytest.mark.parametrize("seed", tiers.cases(range(50), ci=[2, 14]))
 def test_runs_with_real_processes(seed, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PAPILIO_PATIENCE", "60")
