@@ -9,6 +9,7 @@
 #include <ranges>
 #include <thread>
 
+#include "core/kinds.hpp"
 #include "process_group/device/streams.hpp"
 #include "slices/waiting.hpp"
 

@@ -133,7 +133,7 @@ bool Forwarding::agree(Forwarder& forwarder, c10::Device device) {
 // Nothing has been launched, so the script can be told.
 std::optional<WorkPtr> Forwarding::refuse(const char* op, const ContributorSet& failed) {
   if (failed.empty()) return {};
-  const WorkPtr work = submitter_.ended(
+  WorkPtr work = submitter_.ended(
       op, members_.timeout(),
       {fault::ErrorKind::peer_failed, failed, Reason::dead,
        "this call needs that rank's data; start the job again from its checkpoint"});

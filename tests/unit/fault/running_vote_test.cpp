@@ -407,9 +407,12 @@ TEST_P(RunningVoteFaults, TheSurvivorsHaveEqualAndCorrectResults) {
   EXPECT_GT(faults, kSeeds);
 }
 
-const auto kFaults = testing::Values(Fault::kill, Fault::freeze, Fault::mismatch, Fault::abort,
-                                     Fault::timeout, Fault::no_memory);
-INSTANTIATE_TEST_SUITE_P(InPairs, RunningVoteFaults, testing::Combine(kFaults, kFaults));
+auto allFaults() {
+  return testing::Values(Fault::kill, Fault::freeze, Fault::mismatch, Fault::abort, Fault::timeout,
+                         Fault::no_memory);
+}
+
+INSTANTIATE_TEST_SUITE_P(InPairs, RunningVoteFaults, testing::Combine(allFaults(), allFaults()));
 INSTANTIATE_TEST_SUITE_P(OnACpu, RunningVoteFaults,
                          testing::Combine(testing::Values(Fault::on_cpu),
                                           testing::Values(Fault::on_cpu, Fault::kill,
