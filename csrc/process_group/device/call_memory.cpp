@@ -43,6 +43,10 @@ std::shared_ptr<CallMemory> CallBuffers::reserve(const at::Tensor& input, std::i
   }
   if (!memory->buffer_) {
     memory->buffer_ = std::make_shared<CallMemory::Buffer>();
+    // Up to this size, torch takes memory from a separate pool, which freed activations do not
+    // fill.
+    constexpr std::int64_t kSmallPool = 1 << 20;
+    if (bytes > kSmallPool / 2) bytes = std::max(bytes, kSmallPool + 1);
     try {
       const c10::InferenceMode writable_by_other_threads(false);
       memory->buffer_->bytes = at::empty({bytes}, at::dtype(at::kByte).device(input.device()));
