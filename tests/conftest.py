@@ -22,7 +22,12 @@ def pytest_configure(config):
 
 
 @pytest.hookimpl(tryfirst=True)
+@pytest.hookimpl(tryfirst=True)  # before -m selects
 def pytest_collection_modifyitems(config, items):
+    costly = set((config.rootpath / "tests/costly.txt").read_text().splitlines())
+    for item in items:
+        if item.nodeid in costly:
+            item.add_marker(pytest.mark.nightly)
     if _torch_minor() < NEWEST_TORCH:
         too_new = [item for item in items if item.get_closest_marker("newest_torch")]
         config.hook.pytest_deselected(items=too_new)
