@@ -1,5 +1,6 @@
 import importlib.metadata
 import os
+import pathlib
 
 import pytest
 import timing
@@ -24,7 +25,7 @@ def pytest_configure(config):
 @pytest.hookimpl(tryfirst=True)
 @pytest.hookimpl(tryfirst=True)  # before -m selects
 def pytest_collection_modifyitems(config, items):
-    costly = set((config.rootpath / "tests/costly.txt").read_text().splitlines())
+    costly = set(pathlib.Path(__file__).with_name("costly.txt").read_text().splitlines())
     for item in items:
         if item.nodeid in costly:
             item.add_marker(pytest.mark.nightly)
