@@ -16,7 +16,7 @@
 
 namespace papilio {
 
-inline constexpr std::uint8_t kWireVersion = 29;
+inline constexpr std::uint8_t kWireVersion = 30;
 
 enum class MessageType : std::uint8_t {
   contribution = 1,  // x_i of one chunk, to its reducer

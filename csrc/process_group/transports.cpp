@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "control/control_plane.hpp"
+#include "control/mac.hpp"
 #include "core/layout.hpp"
 #include "engine/memory/cpu_limits.hpp"
 #include "shm_transport/shm_transport.hpp"
@@ -58,6 +59,8 @@ ucx::Config networkConfig(const TransportSettings& settings, const Log& log, Log
   network.net_devices = settings.reach.local_interface;
   if (settings.ports.listen != 0) network.port = settings.ports.listen + 1;
   network.announce = settings.ports.data;
+  network.signer = [key = control::hmac(bytesOf(settings.secret), bytesOf("ucx port"))](
+                       std::span<const std::byte> message) { return control::hmac(key, message); };
   network.log = log;
   network.warn = std::move(warn);
   const char* rank = std::getenv("RANK");

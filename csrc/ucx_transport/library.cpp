@@ -33,6 +33,8 @@ Library openLibrary() {
 #undef PAPILIO_UCP_FIND
   out.tables = static_cast<const ucs_list_link_t*>(dlsym(handle, "ucs_config_global_list"));
   if (out.tables == nullptr) missing = "ucs_config_global_list";
+  out.transports = dlsym(handle, "uct_query_components");
+  if (out.transports == nullptr) missing = "uct_query_components";
   if (out.ucp_get_version != nullptr) {
     unsigned major = 0;
     unsigned minor = 0;

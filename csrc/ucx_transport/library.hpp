@@ -4,6 +4,7 @@
 #include <ucp/api/ucp.h>
 extern "C" {
 #include <ucs/config/parser.h>
+#include <ucs/sys/sock.h>
 }
 
 #include <string>
@@ -36,6 +37,7 @@ namespace papilio::ucx {
   X(ucp_worker_release_address)     \
   X(ucp_worker_set_am_recv_handler) \
   X(ucs_config_sscanf_table)        \
+  X(ucs_socket_send)                \
   X(ucs_status_string)
 
 // Of the interface that is used here.
@@ -47,6 +49,7 @@ struct Library {
   PAPILIO_UCP_FUNCTIONS(PAPILIO_UCP_POINTER)
 #undef PAPILIO_UCP_POINTER
   const ucs_list_link_t* tables = nullptr;  // all settings that there are
+  const void* transports = nullptr;         // an address in libuct
   std::string version;                      // "1.22.0"
   std::string path;
 };

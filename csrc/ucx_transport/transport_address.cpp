@@ -45,6 +45,11 @@ Place placeOf(const sockaddr_storage& socket) {
   return placeOf(AF_INET6, six.sin6_addr, six.sin6_port);
 }
 
+Bytes joined(Place place) {
+  place.device.insert(place.device.end(), place.port.begin(), place.port.end());
+  return std::move(place.device);
+}
+
 bool isLoopback(const sockaddr_storage& socket) {
   if (socket.ss_family == AF_INET) {
     const auto& four = reinterpret_cast<const sockaddr_in&>(socket);
@@ -145,13 +150,15 @@ std::string printable(const Bytes& text) {
   return out;
 }
 
+Bytes nameOf(const sockaddr_storage& socket) { return joined(placeOf(socket)); }
+
+Bytes nameOf(const std::string& endpoint) { return joined(parse(endpoint)); }
+
 Bytes orderOf(std::span<const sockaddr_storage> listening) {
   Bytes out;
   for (const sockaddr_storage& socket : listening) {
     if (!out.empty() && isLoopback(socket)) continue;
-    Place place = placeOf(socket);
-    out = std::move(place.device);
-    out.insert(out.end(), place.port.begin(), place.port.end());
+    out = nameOf(socket);
     if (!isLoopback(socket)) break;
   }
   return out;

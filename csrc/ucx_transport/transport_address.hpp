@@ -29,6 +29,11 @@ TransportAddress unpack(std::span<const std::byte> bytes);
 // Returns a peer's text in a form that is safe to log.
 std::string printable(const Bytes& text);
 
+// An address with its port, in a form that is the same on all hosts.
+Bytes nameOf(const sockaddr_storage& socket);
+// Throws std::runtime_error unless it is like "192.0.2.1:5000" or "[2001:db8::1]:5000".
+Bytes nameOf(const std::string& endpoint);
+
 // When two processes call each other at once, UCX keeps the connection of the smaller address, even
 // if that side can not reach the other: so the greater one is to call, and the smaller one only if
 // nobody does.

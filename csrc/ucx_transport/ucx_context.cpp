@@ -11,6 +11,7 @@
 
 #include "engine/own_sockets.hpp"
 #include "tcp_transport/sockets.hpp"
+#include "ucx_transport/port_guard.hpp"
 #include "ucx_transport/settings.hpp"
 
 namespace papilio::ucx {
@@ -59,11 +60,14 @@ std::vector<Setting> settingsFor(const Config& config, const engine::Route& rout
       {"TCP_TX_SEG_SIZE", segment},
       {"TCP_RX_SEG_SIZE", segment},
       {"TCP_CONN_NB", "y"},
-      {"TCP_SYN_CNT", std::to_string(engine::kSynRetries)},
-      {"TCP_KEEPIDLE", std::to_string(tcp::kKeepaliveAfter) + "s"},
+      // These mark the connections as ours (own_sockets.hpp), so users cannot change them.
+      {.name = "TCP_SYN_CNT", .value = std::to_string(engine::kSynRetries), .fixed = true},
+      {.name = "TCP_KEEPIDLE", .value = std::to_string(tcp::kKeepaliveAfter) + "s", .fixed = true},
       // UCX converts it to clock ticks and back, and rounds down.
-      {"TCP_KEEPINTVL", std::to_string(engine::kKeepaliveEvery) + ".1s"},
-      {"TCP_KEEPCNT", std::to_string(engine::kKeepalives)},
+      {.name = "TCP_KEEPINTVL",
+       .value = std::to_string(engine::kKeepaliveEvery) + ".1s",
+       .fixed = true},
+      {.name = "TCP_KEEPCNT", .value = std::to_string(engine::kKeepalives), .fixed = true},
       {"TCP_PUT_ENABLE", "n"},
       {"TCP_MAX_NUM_EPS", "512"},
       {"RNDV_THRESH", "inf"},
@@ -215,6 +219,7 @@ Listening openWorker(ucp_context_h context, std::uint16_t port, int events) {
   params.thread_mode = UCS_THREAD_MODE_SERIALIZED;
   ucp_worker_h worker = nullptr;
   const tcp::Opening opening;
+  const PortGuard guard;
   check(library.ucp_worker_create(context, &params, &worker),
         port == 0 ? "opening a worker (no usable network interface, or too few file "
                     "descriptors: ulimit -n)"

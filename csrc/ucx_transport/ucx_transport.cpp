@@ -13,6 +13,7 @@
 #include "tcp_transport/sockets.hpp"
 #include "tcp_transport/streams.hpp"
 #include "ucx_transport/endpoint_table.hpp"
+#include "ucx_transport/port_guard.hpp"
 #include "ucx_transport/rdma_links.hpp"
 #include "ucx_transport/sends.hpp"
 #include "ucx_transport/settings.hpp"
@@ -43,6 +44,7 @@ class UcxTransport final : public engine::Transport {
         rdma_({config_, observer, sends_, streams_.eventFd(),
                [this]() -> Worker& { return addWorker(Fabric::rdma, {}); },
                std::bind_front(&UcxTransport::post, this)}) {
+    signConnectionsWith(config_.signer, config_.announce);
     // Here, because later workers open during a handshake, which cannot wait.
     if (config_.port != 0) awaitPort(config_.port);
     addWorker(Fabric::tcp, {config_.net_devices, ""});
@@ -184,6 +186,7 @@ class UcxTransport final : public engine::Transport {
     const tcp::StreamCommons& streams = streams_.counts();
     out["bytes.ucx.sent"] += static_cast<double>(sent_ + streams.sent);
     out["bytes.ucx.received"] += static_cast<double>(received_ + streams.received);
+    out["rejected.secret"] += static_cast<double>(refusedConnections() - refused_before_);
     out["bytes.rdma.sent"] += static_cast<double>(rdma_.bytesSent());
     out["bytes.stream.sent"] += static_cast<double>(streams.sent);
     out["bytes.stream.lent"] += static_cast<double>(streams.lent);
@@ -368,6 +371,7 @@ class UcxTransport final : public engine::Transport {
   // A stream follows the control connection, which may not use the devices that the user has
   // chosen.
   const bool uses_streams_ = !userHasSetTcp() && !userHasSetDevices(config_.rdma.host);
+  const std::uint64_t refused_before_ = refusedConnections();
   tcp::Streams streams_;  // before the workers, which use its epoll
   Sends sends_;
   RdmaLinks rdma_;

@@ -9,6 +9,7 @@
 #include <string>
 
 #include "engine/transport.hpp"
+#include "ucx_transport/port_guard.hpp"
 #include "ucx_transport/rdma_host.hpp"
 
 namespace papilio::ucx {
@@ -36,6 +37,7 @@ struct Config {
   std::string name;  // of this process, ending with its host: "rank 3 on node7"
   RdmaConfig rdma;
   bool socket_threads = false;  // see tcp_transport/socket_threads.hpp
+  Signer signer;                // the same for all processes of the job
 };
 
 // Opens context and worker. All calls, the destructor included, belong to one thread. Throws

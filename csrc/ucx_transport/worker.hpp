@@ -1,5 +1,5 @@
-// A UCX context with its one worker, which listens on one route. UCX's TCP ports accept anybody, so
-// a process starts with a worker on loopback and opens others only for peers on other hosts.
+// A UCX context with its one worker, which listens on one route. A process starts with a worker on
+// loopback, and opens others only for peers on other hosts.
 // One more worker, without a route, serves all RDMA cards.
 #pragma once
 

@@ -39,6 +39,7 @@ Config overLoopback(std::uint64_t process) {
   Config out;
   out.self = ProcessId{process};
   out.net_devices = "lo";
+  out.signer = signerOf(1);
   return out;
 }
 
@@ -57,6 +58,16 @@ std::array<engine::Descriptor, 2> connectedSockets() {
 }
 
 }  // namespace
+
+Signer signerOf(unsigned job) {
+  return [job](std::span<const std::byte> message) {
+    const Bytes bytes = pattern(Token{}.size(), job);
+    Token token{};
+    for (std::size_t i = 0; i < token.size(); ++i)
+      token[i] = bytes[i] ^ message[i % message.size()];
+    return token;
+  };
+}
 
 void Node::connect(std::uint32_t peer, Node& other) {
   transport->connect(PeerId{peer}, other.process, other.transport->localAddress());

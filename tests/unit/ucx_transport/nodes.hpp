@@ -78,6 +78,7 @@ struct Node {
   std::map<ProcessId, PeerId> peers_;
 };
 
+Signer signerOf(unsigned job);  // a Node over loopback belongs to job 1
 std::size_t openDescriptors();
 std::string hexOf(const Bytes& bytes);
 Bytes bytesOf(const std::string& hex);
