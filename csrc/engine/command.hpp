@@ -40,7 +40,7 @@ class Command {
   }
 
  private:
-  static constexpr std::size_t kCapacity = 336;
+  static constexpr std::size_t kCapacity = 352;
   struct Kind {
     void (*run)(void* stored);
     void (*move)(void* from, void* to);  // and destroys what it leaves

@@ -77,7 +77,7 @@ struct Completion {
 };
 // Runs once, on the thread that drives the engine or submits, after the last access to the user's
 // memory. Must not block and must not take the interpreter lock.
-using DoneFn = std::function<void(const Completion&)>;
+using DoneFn = std::move_only_function<void(const Completion&)>;
 
 // What an AllreduceRequest needs besides its tensor.
 struct Places {
@@ -216,7 +216,7 @@ class Engine {
   virtual std::pair<std::size_t, std::size_t> reachable(
       const std::vector<std::string>& records) = 0;
   // Runs `action` with the drive lock, later. Returns false if the engine has stopped.
-  virtual bool execute(std::function<void()> action) = 0;
+  virtual bool execute(std::move_only_function<void()> action) = 0;
   // Ends all groups (their rounds fail with `aborted`), says goodbye, joins the thread; < 2 s. Not
   // on the progress thread, so callbacks must not hold the last reference.
   virtual void shutdown() = 0;

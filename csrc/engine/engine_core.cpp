@@ -149,15 +149,10 @@ void EngineCore::advanceClock(ActiveTime::RealTime due) {
   }
 }
 
-bool EngineCore::post(Command command, bool urgent) {
-  if (!origin_.here()) return false;
-  std::lock_guard lock(command_mutex_);
-  if (!accepting_) return false;
-  commands_.push_back(std::move(command));
+void EngineCore::onPosted(bool urgent) {
   has_commands_.store(true);
   // Under the lock: teardown() takes it before it destroys the control plane.
   if (urgent && awake_.load() == 0) context_.control->wake();
-  return true;
 }
 
 void EngineCore::wakeProgress() {
@@ -381,7 +376,7 @@ StatsMap EngineCore::collectStats() {
   }
   const auto control = context_.control->counters();
   out["rejected.garbage"] = static_cast<double>(control.rejected_garbage);
-  out["rejected.secret"] = static_cast<double>(control.rejected_secret);
+  out["rejected.secret"] += static_cast<double>(control.rejected_secret);
   out["rejected.handshake_timeout"] = static_cast<double>(control.rejected_timeout);
   out["rejected.duplicate_connection"] = static_cast<double>(control.rejected_duplicate);
   out["link.resumed"] = static_cast<double>(control.resumed);

@@ -37,13 +37,21 @@ class EngineCore final : public Engine,
   std::shared_ptr<Group> createGroup(GroupConfig config) override;
   void meet(const std::string& record) override;
   std::pair<std::size_t, std::size_t> reachable(const std::vector<std::string>& records) override;
-  bool execute(std::function<void()> action) override { return post(std::move(action)); }
+  bool execute(std::move_only_function<void()> action) override { return post(std::move(action)); }
   void shutdown() override;
   StatsMap stats() const override;
 
-  // Runs `command` on the progress thread, in order. False: the engine has stopped. Not `urgent`:
-  // the caller calls drive() at once, nobody is woken.
-  bool post(Command command, bool urgent = true);
+  // Runs `action` on the progress thread, in order. False: the engine has stopped, and `action` has
+  // not been moved from. Not `urgent`: the caller calls drive() at once, nobody is woken.
+  template <class Action>
+  bool post(Action&& action, bool urgent = true) {
+    if (!origin_.here()) return false;
+    const std::lock_guard lock(command_mutex_);
+    if (!accepting_) return false;
+    commands_.emplace_back(std::forward<Action>(action));
+    onPosted(urgent);
+    return true;
+  }
   // Whoever drives next looks for processes that have ended before it does anything else.
   void askForEnds() { asks_for_ends_ = true; }
   // The calling thread does the progress thread's work until `done`, for `limit` at most. It comes
@@ -69,11 +77,12 @@ class EngineCore final : public Engine,
   template <class T>
   T ask(std::function<T()> question, T otherwise) {
     if (drive_lock_.mine()) return question();
-    auto answer = std::make_shared<std::promise<T>>();
-    auto future = answer->get_future();
-    if (!post([answer, question = std::move(question)] { answer->set_value(question()); })) {
-      return otherwise;
-    }
+    std::promise<T> answer;
+    auto future = answer.get_future();
+    auto command = [answer = std::move(answer), question = std::move(question)]() mutable {
+      answer.set_value(question());
+    };
+    if (!post(std::move(command))) return otherwise;
     if (future.wait_for(kAnswerLimit) != std::future_status::ready) return otherwise;
     try {
       return future.get();
@@ -88,6 +97,8 @@ class EngineCore final : public Engine,
   PeerTable& peers() { return peers_; }
 
  private:
+  void onPosted(bool urgent);  // with the commands' lock
+
   static constexpr auto kAnswerLimit = std::chrono::seconds(5);
   // Fruitless wake-ups in a row after which the transport's descriptor is not trusted for a moment.
   static constexpr int kSpinLimit = 1000;

@@ -56,49 +56,44 @@ std::unique_lock<std::mutex> GroupHandle::turnFor(const Request& request) {
 template <class Request>
 Seq GroupHandle::enqueue(Seq& last, Request request, std::optional<Duration> timeout, DoneFn done) {
   Ticket ticket{{}, timeout.value_or(timeout_), Ticket::Clock::now(), std::move(done)};
-  const RoundShape shape = request.shape;
+  constexpr const char* kOver = "the group was aborted or destroyed";
   const bool urgent = !request.awaited;
   // An all-reduce goes on whenever it hears of them.
   if constexpr (!std::is_same_v<Request, AllreduceRequest>) engine_->askForEnds();
-  const char* refused = nullptr;
-  {
-    auto lock = turnFor(request);
-    ticket.seq = Seq{++last.value};
-    bool eligible = false;
-    if constexpr (!std::is_same_v<Request, MessageRequest>) {
-      const Attempt sum = fast_path_.attemptFor(ticket, request);
-      if (sum.done || sum.failure != nullptr) {
-        lock.unlock();  // the DoneFn may submit again
-        AttemptOutcomes::finish(ticket, sum);
-        return ticket.seq;
-      }
-      eligible = sum.eligible;
+  auto lock = turnFor(request);
+  const Seq seq = ticket.seq = Seq{++last.value};
+  bool eligible = false;
+  if constexpr (!std::is_same_v<Request, MessageRequest>) {
+    const Attempt sum = fast_path_.attemptFor(ticket, request);
+    if (sum.done || sum.failure != nullptr) {
+      lock.unlock();  // the DoneFn may submit again
+      AttemptOutcomes::finish(ticket, sum);
+      return seq;
     }
-    auto command = [engine = engine_.get(), shared = shared_, id = id_, ticket, eligible,
-                    request = std::move(request)]() mutable {
-      GroupRuntime* group = engine->group(id);
-      bool over = group == nullptr;
-      {
-        std::lock_guard guard(shared->mutex);
-        over = over || shared->aborted;
-      }
-      if (over) {
-        ticket.fail(request.shape, fault::ErrorKind::aborted, "the group was aborted or destroyed");
-      } else if constexpr (std::is_same_v<Request, MessageRequest>) {
-        group->messages().submit(std::move(ticket), request);
-      } else {
-        group->attempts().submit(std::move(ticket), std::move(request), eligible);
-      }
-    };
-    if (aborted()) {
-      refused = "the group was aborted or destroyed";
-    } else if (!engine_->post(std::move(command), urgent)) {
-      refused = "the engine was shut down";
-    }
+    eligible = sum.eligible;
   }
-  // Without the lock: it may submit again.
-  if (refused != nullptr) ticket.fail(shape, fault::ErrorKind::aborted, refused);
-  return ticket.seq;
+  auto command = [engine = engine_.get(), shared = shared_, id = id_, ticket = std::move(ticket),
+                  eligible, request = std::move(request)](const char* refusal = nullptr) mutable {
+    GroupRuntime* group = refusal == nullptr ? engine->group(id) : nullptr;
+    bool over = group == nullptr;
+    if (!over) {
+      std::lock_guard guard(shared->mutex);
+      over = shared->aborted;
+    }
+    if (over) {
+      ticket.fail(request.shape, fault::ErrorKind::aborted, refusal != nullptr ? refusal : kOver);
+    } else if constexpr (std::is_same_v<Request, MessageRequest>) {
+      group->messages().submit(std::move(ticket), request);
+    } else {
+      group->attempts().submit(std::move(ticket), std::move(request), eligible);
+    }
+  };
+  const bool is_over = aborted();
+  if (!is_over && engine_->post(std::move(command), urgent)) return seq;
+  lock.unlock();
+  // NOLINTNEXTLINE(bugprone-use-after-move): post() leaves what it refuses
+  command(is_over ? kOver : "the engine was shut down");
+  return seq;
 }
 
 Seq GroupHandle::submit(AllreduceRequest request, std::optional<Duration> timeout, DoneFn done) {
@@ -173,14 +168,16 @@ Boundary GroupHandle::boundary() {
   Boundary ended{Boundary::Kind::ended, {}, {}};
   const auto step = ++shared_->boundaries;  // before the look at `asks`: see Views::tell()
   if (!shared_->asks) return {};
-  const auto answer = std::make_shared<std::promise<Boundary>>();
-  auto future = answer->get_future();
-  const bool posted = engine_->post([this, engine = engine_.get(), id = id_, step, answer, ended] {
+  std::promise<Boundary> answer;
+  auto future = answer.get_future();
+  const bool posted = engine_->post([this, engine = engine_.get(), id = id_, step,
+                                     answer = std::move(answer), ended]() mutable {
     GroupRuntime* group = engine->group(id);
     // abort() ends only the wait that it finds.
-    if (group == nullptr || aborted()) return answer->set_value(ended);
-    group->views().onBoundary(step,
-                              [answer](const Boundary& boundary) { answer->set_value(boundary); });
+    if (group == nullptr || aborted()) return answer.set_value(ended);
+    group->views().onBoundary(step, [answer = std::move(answer)](const Boundary& boundary) mutable {
+      answer.set_value(boundary);
+    });
   });
   if (!posted) return ended;
   try {

@@ -6,7 +6,7 @@
 
 namespace papilio::pg {
 
-void LinkClient::execute(std::function<void()> action) const {
+void LinkClient::execute(std::move_only_function<void()> action) const {
   const auto engine = engine_.lock();
   if (!engine || !engine->execute(std::move(action))) {
     throw std::runtime_error("papilio: the engine of this process has been shut down");

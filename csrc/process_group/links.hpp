@@ -19,12 +19,11 @@ class LinkClient {
   template <class Action>
   auto call(Action action) const {
     using Result = std::invoke_result_t<Action, control::LinkService&>;
-    const auto task = std::make_shared<std::packaged_task<Result()>>(
-        [action = std::move(action), access = access_]() mutable {
-          return action(*access->service);
-        });
-    auto result = task->get_future();
-    execute([task] { (*task)(); });
+    std::packaged_task<Result()> task([action = std::move(action), access = access_]() mutable {
+      return action(*access->service);
+    });
+    auto result = task.get_future();
+    execute(std::move(task));
     return await(result);
   }
 
@@ -44,7 +43,7 @@ class LinkClient {
   std::vector<double> measure(const std::vector<std::string>& records, Duration duration) const;
 
  private:
-  void execute(std::function<void()> action) const;
+  void execute(std::move_only_function<void()> action) const;
   template <class Result>
   static Result await(std::future<Result>& result) {
     // The time is counted in slices, so that a process that was stopped does not exceed it.

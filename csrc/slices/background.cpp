@@ -27,7 +27,7 @@ Background& background() {
 
 }  // namespace
 
-void runInBackground(const char* name, std::function<void()> work) {
+void runInBackground(const char* name, std::move_only_function<void()> work) {
   Background& state = background();
   const std::lock_guard lock(state.mutex);
   if (state.owner.exchange(getpid()) != getpid()) state.threads = 0;

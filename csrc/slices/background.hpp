@@ -9,7 +9,7 @@
 namespace papilio::slices {
 
 // `name` has at most 15 characters, and `work` must not throw.
-void runInBackground(const char* name, std::function<void()> work);
+void runInBackground(const char* name, std::move_only_function<void()> work);
 // Waits until all have ended, at most for `limit`.
 void finishBackground(Duration limit);
 

@@ -66,7 +66,7 @@ void AttemptOutcomes::shorten(Ticket& ticket, AllreduceRequest& request, std::ui
   request.data = rest.data();
   request.shape.numel = rest.numel();
   ticket.done = [rest, shared = shared_, on_fallback = std::move(on_fallback),
-                 done = std::move(ticket.done)](const Completion& end) {
+                 done = std::move(ticket.done)](const Completion& end) mutable {
     if (Remainder::untouched(end))
       on_fallback(end.seq, rest.numel() * elementSize(rest.shape.dtype));
     const Completion whole = rest.conclude(end);

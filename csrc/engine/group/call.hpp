@@ -24,7 +24,7 @@ struct Ticket {
   Seq seq;
   Duration timeout{};
   Clock::time_point issued;
-  DoneFn done;
+  mutable DoneFn done;
 
   // Ends a submission of which no machine makes a report.
   void fail(const RoundShape& shape, fault::ErrorKind kind, const std::string& text,

@@ -160,7 +160,7 @@ void Collectives::perform(fault::effect::Finish& e) {
     group_.shared->reports.add(e.report);
     for (const fault::Report& report : further) group_.shared->reports.add(report);
   }
-  const DoneFn& done = call.ticket.done;
+  DoneFn& done = call.ticket.done;
   if (!done) return;
   Completion completion{e.seq, std::move(e.report), std::move(e.error), std::nullopt};
   done(completion);

@@ -24,10 +24,10 @@ void Views::look() {
 
 void Views::answer(const Boundary& boundary) {
   until_ = kNever;
-  if (const auto waiting = std::exchange(waiting_, nullptr)) waiting(boundary);
+  if (auto waiting = std::exchange(waiting_, nullptr)) waiting(boundary);
 }
 
-void Views::onBoundary(std::uint64_t step, std::function<void(const Boundary&)> answer) {
+void Views::onBoundary(std::uint64_t step, std::move_only_function<void(const Boundary&)> answer) {
   abort();  // two threads at once: the older one loses
   waiting_ = std::move(answer);
   step_ = step;

@@ -14,7 +14,7 @@ class Views {
   explicit Views(GroupContext& group);
 
   // `answer` runs once, here or later.
-  void onBoundary(std::uint64_t step, std::function<void(const Boundary&)> answer);
+  void onBoundary(std::uint64_t step, std::move_only_function<void(const Boundary&)> answer);
   void abort() { answer({Boundary::Kind::ended, {}, {}}); }
   void want(std::vector<Party> parties);
 
@@ -33,8 +33,8 @@ class Views {
 
   GroupContext& group_;
   fault::ViewChange view_change_;
-  std::function<void(const Boundary&)> waiting_;  // the local rank …
-  std::uint64_t step_ = 0;                        // … at that boundary
+  std::move_only_function<void(const Boundary&)> waiting_;  // the local rank …
+  std::uint64_t step_ = 0;                                  // … at that boundary
   Time until_ = kNever;
 };
 

@@ -77,7 +77,7 @@ Absences::Watch Absences::watch(const RoundShape& shape, const char* op, bool ha
 
 engine::DoneFn Absences::around(Watch watch, ErrorContext context, engine::DoneFn done) {
   return [self = shared_from_this(), watch, context = std::move(context),
-          done = std::move(done)](const engine::Completion& completion) {
+          done = std::move(done)](const engine::Completion& completion) mutable {
     const fault::Report& report = completion.report;
     const ContributorSet absent = lackedBy(report, context.size);
     if (completion.error || absent.empty()) return done(completion);

@@ -49,7 +49,7 @@ engine::DoneFn FirstResults::around(std::size_t entry, const std::vector<at::Ten
     memory.emplace_back(static_cast<std::byte*>(host.data_ptr()), host.nbytes());
   }
   return [self = shared_from_this(), entry, memory = std::move(memory),
-          done = std::move(done)](const engine::Completion& completion) {
+          done = std::move(done)](const engine::Completion& completion) mutable {
     if (!completion.error) self->exchange(entry, memory);
     done(completion);
   };

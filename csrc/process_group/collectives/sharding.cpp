@@ -62,7 +62,7 @@ bool describesSharding(std::string_view description) {
 }
 
 engine::DoneFn requiringAll(engine::DoneFn done) {
-  return [done = std::move(done)](const engine::Completion& completion) {
+  return [done = std::move(done)](const engine::Completion& completion) mutable {
     const fault::Report& report = completion.report;
     if (completion.error || (report.blamed.empty() && report.late.empty())) return done(completion);
     engine::Completion failed = completion;

@@ -19,7 +19,7 @@ std::string titleOf(const char* op, c10d::OpType type) {
 template <class Request>
 engine::DoneFn orAlone(const Request& request, engine::DoneFn done,
                        std::shared_ptr<std::atomic<Standing>> standing) {
-  return [done = std::move(done), request, standing](engine::Completion completion) {
+  return [done = std::move(done), request, standing](engine::Completion completion) mutable {
     const auto& error = completion.error;
     if (error.kind == fault::ErrorKind::evicted && error.reason != Reason::schema) {
       auto member = Standing::member;

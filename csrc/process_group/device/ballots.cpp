@@ -41,11 +41,11 @@ fault::Votes Ballots::exchange(fault::HostBallot mine, const Relabel& relabel) {
 
 const engine::Completion& Ballots::run(engine::AllreduceRequest request) {
   request.expendable = terms_.expendable;
-  const auto ended = std::make_shared<std::promise<engine::Completion>>();
-  auto end = ended->get_future();
-  terms_.on_issued(group_.submit(std::move(request), remaining(), [ended](const auto& completion) {
-    ended->set_value(completion);
-  }));
+  std::promise<engine::Completion> ended;
+  auto end = ended.get_future();
+  terms_.on_issued(group_.submit(
+      std::move(request), remaining(),
+      [ended = std::move(ended)](const auto& completion) mutable { ended.set_value(completion); }));
   last_ = end.get();  // the engine ends every collective within its timeout
   // A lost slice of a host's sum is made up for by another round.
   failed_ = failed_ || (last_.error && last_.error.kind != fault::ErrorKind::peer_failed);

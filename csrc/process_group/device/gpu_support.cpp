@@ -107,17 +107,19 @@ std::shared_future<GpuSupport> gpuSupport(int index, const RouteChoice& choice) 
   const std::lock_guard lock(mutex);
   auto& support = (*known)[{index, choice}];
   if (support.valid()) return support;
-  const auto promise = std::make_shared<std::promise<GpuSupport>>();
-  slices::runInBackground("papilio-prepare", [promise, index, choice] {
-    try {
-      promise->set_value(findSupport(index, choice));
-    } catch (const std::exception&) {
-      const std::lock_guard forgetting(mutex);
-      known->erase({index, choice});
-      promise->set_exception(std::current_exception());
-    }
-  });
-  support = promise->get_future();
+  std::promise<GpuSupport> promise;
+  auto future = promise.get_future();
+  slices::runInBackground("papilio-prepare",
+                          [promise = std::move(promise), index, choice]() mutable {
+                            try {
+                              promise.set_value(findSupport(index, choice));
+                            } catch (const std::exception&) {
+                              const std::lock_guard forgetting(mutex);
+                              known->erase({index, choice});
+                              promise.set_exception(std::current_exception());
+                            }
+                          });
+  support = std::move(future);
   return support;
 }
 

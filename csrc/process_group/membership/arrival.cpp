@@ -101,11 +101,12 @@ fault::RoundError confirm(engine::Group& group, Ring ring, Clock::time_point unt
   shape.dtype = DType::uint8;
   shape.numel = 1;
   auto request = strictAllgather(ring, shape, mine, theirs);
-  const auto outcome = std::make_shared<std::promise<fault::RoundError>>();
-  group.submit(std::move(request), limit, [outcome, bytes](const engine::Completion& completion) {
-    outcome->set_value(completion.error);
-  });
-  auto answer = outcome->get_future();
+  std::promise<fault::RoundError> outcome;
+  auto answer = outcome.get_future();
+  group.submit(std::move(request), limit,
+               [outcome = std::move(outcome), bytes](const engine::Completion& completion) mutable {
+                 outcome.set_value(completion.error);
+               });
   if (answer.wait_for(limit + WorkLedger::kMargin) == std::future_status::ready) {
     return answer.get();
   }
@@ -125,9 +126,10 @@ void awaitView(engine::Group& group, engine::Group* present, const Rendezvous& n
     std::this_thread::sleep_for(1ms);  // beside one that is unreachable, waitReady() does not wait
   }
   evictAgain(group, present, next);
-  const auto met = std::make_shared<std::promise<void>>();
-  const auto over = met->get_future();
-  group.submit(agreedBarrier(), timeout, [met](const engine::Completion&) { met->set_value(); });
+  std::promise<void> met;
+  const auto over = met.get_future();
+  group.submit(agreedBarrier(), timeout,
+               [met = std::move(met)](const engine::Completion&) mutable { met.set_value(); });
   over.wait();  // if it has failed, the next collective says why
 }
 

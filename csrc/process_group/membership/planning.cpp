@@ -47,11 +47,14 @@ class Planning {
 
   std::future<fault::RoundError> start(engine::AllreduceRequest request) {
     request.shape.fingerprint = kInternalFingerprint;
-    const auto outcome = std::make_shared<std::promise<fault::RoundError>>();
+    std::promise<fault::RoundError> outcome;
+    auto future = outcome.get_future();
     last_ = active_.group->submit(
         std::move(request), timeout_,
-        [outcome](const engine::Completion& completion) { outcome->set_value(completion.error); });
-    return outcome->get_future();
+        [outcome = std::move(outcome)](const engine::Completion& completion) mutable {
+          outcome.set_value(completion.error);
+        });
+    return future;
   }
 
   // A member that continued with another plan than the others would misplace their chunks.
