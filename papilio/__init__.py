@@ -72,6 +72,7 @@ from papilio._membership.links import link_discovery as _link_discovery
 from papilio._membership.live import leader, live_group, live_world
 from papilio._membership.store import anew as _anew
 from papilio._membership.store import keeper as _keeper
+from papilio._membership.store import secret as _job_secret
 from papilio._membership.store.node import Node as _Node
 from papilio._options import Options, to_settings, warn_unknown_variables
 from papilio._reports import BlacklistEntry, Chunk, Event, Peer, Report
@@ -210,7 +211,11 @@ def _create(dist_options, pg_options):
         _host_backend.maker(settings.as_dict(), _like_nccl.options_for(dist_options.group_id)),
         _like_nccl.is_replaced(dist_options.group_id),
     )
-    backend = _member.begin_group(dist_options, settings, create) if invited else create()
+    if invited:
+        backend = _member.begin_group(dist_options, settings, functools.partial(create, ("", "")))
+    else:
+        with _job_secret.for_group(dist_options, reconfigures) as secret:
+            backend = create(secret)
     group = _Group(backend)
     if not dist.is_initialized() and not reconfigures:
         _notes.tell(_Note.OUTSIDE if group.is_alone else _Note.MEMBER)

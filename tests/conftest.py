@@ -43,11 +43,12 @@ def pytest_runtest_setup(item):
 
 
 @pytest.fixture(autouse=True)
-def _no_foreign_settings(monkeypatch):
+def _no_foreign_settings(monkeypatch, tmp_path_factory):
     """Tests say themselves which PAPILIO_* variables count."""
     for name in list(os.environ):
         if name.startswith("PAPILIO_"):
             monkeypatch.delenv(name)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path_factory.getbasetemp() / "state"))
     monkeypatch.setenv("OMP_NUM_THREADS", "1")  # launchers of one rank share this machine
 
 

@@ -25,6 +25,12 @@ void bindKeys(py::module_& m) {
   m.def("verify", [](Text key, Text message, Text signature) {
     return tls::verify(keyFrom(key), rawOf(message), rawOf(signature));
   });
+  m.def("exchange_key", [](Text seed) { return pythonBytes(tls::exchangeKey(keyFrom(seed))); });
+  m.def("shared_key", [](Text seed, Text peer) {
+    const auto shared = tls::sharedKey(keyFrom(seed), keyFrom(peer));
+    if (!shared) throw py::value_error("papilio: the peer's key is invalid");
+    return pythonBytes(*shared);
+  });
   m.def("issue_ticket", [](Text owner, Text key, std::uint64_t serial, std::uint16_t first,
                            std::uint16_t slots, bool miner, Text name) {
     return pythonBytes(

@@ -70,12 +70,13 @@ BackendPapilio::BackendPapilio(std::shared_ptr<Process> process, int rank, int s
 
 c10::intrusive_ptr<BackendPapilio> BackendPapilio::atStore(c10d::Store& store, int rank, int size,
                                                            const GroupSpec& spec, Millis timeout,
-                                                           bool deferred, bool rejoin) try {
+                                                           const JobSecret& secret, bool deferred,
+                                                           bool rejoin) try {
   const Settings& settings = spec.settings;
   auto process = Process::acquire(settings.transport, [&] {
-    return ProcessSettings{settings.interface, settings.listen,    settings.announce,
-                           hostOf(store),      JobSecret(store),   settings.log_level,
-                           settings.transport, settings.encryption};
+    return ProcessSettings{
+        settings.interface, settings.listen,    settings.announce,  hostOf(store), secret,
+        settings.log_level, settings.transport, settings.encryption};
   });
   auto backend = c10::make_intrusive<BackendPapilio>(std::move(process), rank, size, spec, timeout);
   deferred ? backend->policy_.keepErrors() : backend->members_.startAt(store, rejoin);
@@ -310,8 +311,8 @@ c10::intrusive_ptr<c10d::Backend> BackendPapilio::merge(
   members_.requireOwnProcess("merge_remote_group");
   const bool named = opts && !opts->group_name.empty();
   const GroupSpec spec = specFor(named ? opts->group_name : name() + ":merge", opts.get());
-  auto backend =
-      atStore(*store, rank, size, spec, opts ? opts->timeout : members_.timeout(), false, false);
+  auto backend = atStore(*store, rank, size, spec, opts ? opts->timeout : members_.timeout(),
+                         members_.secret(), false, false);
   if (spec.listeners.on_group) spec.listeners.on_group(backend);
   return backend;
 }

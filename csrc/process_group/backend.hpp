@@ -18,10 +18,11 @@ namespace papilio::pg {
 class BackendPapilio final : public compat::Backend {
  public:
   // Meets the other ranks at the store; see GroupMembership::startAt(). A `deferred` backend meets
-  // nobody and has no members until reconfigure().
+  // nobody and has no members until reconfigure(). A process keeps its first secret.
   static c10::intrusive_ptr<BackendPapilio> atStore(c10d::Store& store, int rank, int size,
                                                     const GroupSpec& spec, Millis timeout,
-                                                    bool deferred, bool rejoin);
+                                                    const JobSecret& secret, bool deferred,
+                                                    bool rejoin);
   // A backend that has no members yet; used by the functions that make groups.
   BackendPapilio(std::shared_ptr<Process> process, int rank, int size, GroupSpec spec,
                  Millis timeout);

@@ -20,6 +20,18 @@ Key digest(std::string_view purpose, ByteView bytes) {
   return hash;
 }
 
+auto privateExchangeKey(const Key& seed) {
+  return own(EVP_PKEY_new_raw_private_key(EVP_PKEY_X25519, nullptr, in(seed), seed.size()),
+             EVP_PKEY_free);
+}
+
+Key publicPart(const EVP_PKEY* pair) {
+  Key key{};
+  std::size_t size = key.size();
+  require(EVP_PKEY_get_raw_public_key(pair, out(key), &size) == 1, "derive a public key");
+  return key;
+}
+
 }  // namespace
 
 Key randomSeed() {
@@ -30,13 +42,7 @@ Key randomSeed() {
 
 Key seedFromSecret(ByteView secret) { return digest("papilio owner 1:", secret); }
 
-Key publicKey(const Key& seed) {
-  Key key{};
-  std::size_t size = key.size();
-  require(EVP_PKEY_get_raw_public_key(privateKey(seed).get(), out(key), &size) == 1,
-          "derive a public key");
-  return key;
-}
+Key publicKey(const Key& seed) { return publicPart(privateKey(seed).get()); }
 
 KeyHash hashOf(const Key& key) {
   KeyHash hash{};
@@ -66,6 +72,22 @@ bool verify(const Key& key, ByteView message, ByteView signature) {
                        message.size()) == 1;
   ERR_clear_error();
   return valid;
+}
+
+Key exchangeKey(const Key& seed) { return publicPart(privateExchangeKey(seed).get()); }
+
+std::optional<Key> sharedKey(const Key& seed, const Key& peer) {
+  const auto mine = privateExchangeKey(seed);
+  const auto theirs = own(
+      EVP_PKEY_new_raw_public_key(EVP_PKEY_X25519, nullptr, in(peer), peer.size()), EVP_PKEY_free);
+  const auto context = own(EVP_PKEY_CTX_new(mine.get(), nullptr), EVP_PKEY_CTX_free);
+  require(EVP_PKEY_derive_init(context.get()) == 1, "exchange keys with X25519");
+  Key shared{};
+  std::size_t size = shared.size();
+  const bool is_valid = EVP_PKEY_derive_set_peer(context.get(), theirs.get()) == 1 &&
+                        EVP_PKEY_derive(context.get(), out(shared), &size) == 1;
+  ERR_clear_error();
+  return is_valid ? std::optional(shared) : std::nullopt;
 }
 
 }  // namespace papilio::tls

@@ -1,8 +1,9 @@
-// Ed25519 keys and signatures. All functions throw std::runtime_error if OpenSSL fails.
+// Ed25519 keys and signatures, and X25519. All functions throw std::runtime_error if OpenSSL fails.
 #pragma once
 
 #include <array>
 #include <cstddef>
+#include <optional>
 #include <span>
 #include <vector>
 
@@ -20,5 +21,9 @@ Key publicKey(const Key& seed);
 KeyHash hashOf(const Key& key);
 Signature sign(const Key& seed, ByteView message);
 bool verify(const Key& key, ByteView message, ByteView signature);
+
+Key exchangeKey(const Key& seed);  // the public one
+// Returns nullopt if the peer's key is invalid.
+std::optional<Key> sharedKey(const Key& seed, const Key& peer);
 
 }  // namespace papilio::tls

@@ -14,11 +14,11 @@ from collections.abc import Callable, Mapping, Sequence
 
 import torch.distributed as dist
 
-from papilio._backend.runtime import _local_job
+from papilio._backend.runtime import _local_job, _secret
 from papilio._backend.runtime._job_size import MAX_RANKS
 from papilio._backend.runtime._status import CannotStart
 from papilio._launch import clock
-from papilio._launch.nodes import network
+from papilio._launch.nodes import network, secret
 from papilio._launch.nodes.messages import Address, Condition
 from papilio._launch.nodes.orders import Order, Report
 from papilio._launch.nodes.rules import Places
@@ -74,6 +74,7 @@ class Rendezvous(contextlib.ExitStack):
         self._node_rank = placement.node_rank or 0
         self._store: dist.TCPStore | None = None
         self._network: network.Network | None = None  # if there are other nodes
+        self._secret = ""  # if there are other nodes
         self._arrived = 0  # launchers without a node rank
         self.generation = 0  # with which it holds its place; it is not 0 for a former spare
         self.port = placement.port  # of the store that it hosts
@@ -149,14 +150,21 @@ class Rendezvous(contextlib.ExitStack):
         if self._store is None:
             self._find_store(timeout)
         if placement.nodes > 1:
+            self._secret = self._obtain_secret(timeout)
             self._meet_launchers(timeout)
             if not self.is_spare:
                 say(f"node {self._node_rank} of {placement.description}")
-            if _local_job.secret_environment():
-                say(
-                    "the job's secret will be readable in the store; set the same PAPILIO_SECRET "
-                    "or PAPILIO_SECRET_FILE on all nodes to prevent that"
-                )
+
+    def _obtain_secret(self, timeout: float) -> str:
+        try:
+            given = _secret.given()
+        except ValueError as error:
+            raise CannotStart(str(error).removeprefix("papilio: ")) from None
+        if given:
+            return given
+        if self._store is not None:
+            return secret.issue(self._store, self._placement, timeout, self)
+        return secret.request(self.connect, self._placement, self._node_rank, timeout)
 
     def _meet_launchers(self, timeout: float) -> None:
         placement = self._placement
@@ -164,11 +172,12 @@ class Rendezvous(contextlib.ExitStack):
         name = secrets.token_hex(8)
         places = Places(name, place, placement.nodes, self.store, placement.node_timeout)
         places.own_store = None if self._store is None else self.store
-        self._network = network.Network(places, placement.description)
+        self._network = network.Network(places, placement.description, self._secret)
         self._network.own_store = self._store
         self.callback(self._network.close)
         self.callback(self._add_condition, Condition.LEFT)
         while place:
+            self._require_same_secret()
             with self._places():
                 # Kubernetes starts a pod's replacement while the pod is still saving.
                 is_occupied = Condition.LEAVING in places.conditions().get(place, Condition.NONE)
@@ -177,6 +186,13 @@ class Rendezvous(contextlib.ExitStack):
                 if places.silence > max(timeout, _SILENCE):
                     raise CannotStart("the first node does not answer; run the same Papilio on all")
             time.sleep(_POLL / 4)
+
+    def _require_same_secret(self) -> None:
+        if self._network is not None and self._network.has_met_other_secret:
+            raise CannotStart(
+                "the first node has another job secret; set the same PAPILIO_SECRET, or a "
+                "PAPILIO_SECRET_FILE with the same content, on all nodes"
+            )
 
     def _add_condition(self, condition: Condition) -> None:
         with self._places() as places:
@@ -259,6 +275,7 @@ class Rendezvous(contextlib.ExitStack):
 
     def take_place(self, timeout: float) -> bool:
         """Returns False while this spare has none. Raises CannotStart."""
+        self._require_same_secret()
         with self._places() as places:
             if places.place is None:
                 if places.silence > timeout + self._placement.node_timeout:
@@ -420,6 +437,8 @@ class Rendezvous(contextlib.ExitStack):
         if placement.nodes == 1:
             variables["TORCHELASTIC_RUN_ID"] = placement.run_id or secrets.token_hex(8)
             return variables | _local_job.secret_environment()
+        if _local_job.secret_environment():
+            variables["PAPILIO_SECRET"] = self._secret
         return variables | {
             "TORCHELASTIC_RUN_ID": placement.run_id,
             "PAPILIO_LAUNCH": placement.description,

@@ -115,7 +115,7 @@ void GroupMembership::startAt(c10d::Store& store, bool rejoin) {
   if (rank == 0 && !onOneHost(met) && secret_.weak() && control::linkUseOf(met.records).any) {
     TORCH_WARN(
         "papilio: the hosts use encrypted links, but their keys derive from a secret that is "
-        "short or has passed through the store in clear; give all ranks a long random "
+        "short or was agreed on at the open store; give all ranks a long random "
         "PAPILIO_SECRET. On a trusted network with public addresses, set PAPILIO_ENCRYPTION=off");
   }
   replace(met, Rank{rank}, timeout_, Previous::leave, [&](const ActiveGroup& next) {

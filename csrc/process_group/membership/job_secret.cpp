@@ -1,11 +1,10 @@
 #include "process_group/membership/job_secret.hpp"
 
-#include <pybind11/pybind11.h>
-#include <torch/csrc/distributed/c10d/PrefixStore.hpp>
-
 #include <algorithm>
 #include <array>
+#include <cstdio>
 #include <random>
+#include <utility>
 
 #include "control/mac.hpp"
 
@@ -26,31 +25,14 @@ std::string randomHex() {
   return out;
 }
 
-// From the user's variables; empty: there is none. Throws Python's ValueError.
-std::string givenSecret() {
-  const pybind11::gil_scoped_acquire gil;
-  const auto secret_module = pybind11::module_::import("papilio._backend.runtime._secret");
-  return secret_module.attr("given")().cast<std::string>();
-}
-
-std::string drawnSecret(c10d::Store& store) {
-  // Groups have a store of their own inside the job's, and processes meet in several of them.
-  auto* inner = dynamic_cast<c10d::PrefixStore*>(&store);
-  const auto whole = inner != nullptr ? inner->getUnderlyingNonPrefixStore() : nullptr;
-  return (whole ? *whole : store).compareSet("papilio/secret", std::string(), randomHex());
-}
-
 }  // namespace
 
 JobSecret::JobSecret() : value_(randomHex()) {}
 
-bool JobSecret::weak() const { return origin_ == "the store" || value_.size() < 20; }
+JobSecret::JobSecret(std::string value, std::string origin)
+    : value_(std::move(value)), origin_(std::move(origin)) {}
 
-JobSecret::JobSecret(c10d::Store& store) : value_(givenSecret()) {
-  if (!value_.empty()) return;
-  value_ = drawnSecret(store);
-  origin_ = "the store";
-}
+bool JobSecret::weak() const { return !origin_.starts_with("PAPILIO_") || value_.size() < 20; }
 
 std::string JobSecret::sign(const std::string& key, const std::string& content) const {
   const std::string message = "store " + std::to_string(key.size()) + " " + key + content;

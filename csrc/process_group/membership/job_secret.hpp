@@ -1,8 +1,6 @@
 // The job's secret, and store entries that are signed with it. The store authenticates nobody.
 #pragma once
 
-#include <torch/csrc/distributed/c10d/Store.hpp>
-
 #include <optional>
 #include <string>
 
@@ -10,11 +8,10 @@ namespace papilio::pg {
 
 class JobSecret {
  public:
-  // Takes the secret from the environment. If there is none, the first process to come draws one
-  // and leaves it in the store. Throws Python's ValueError for a file that cannot be read.
-  explicit JobSecret(c10d::Store& store);
+  // papilio/_membership/store/secret.py obtains both.
+  JobSecret(std::string value, std::string origin);
   JobSecret();        // a random one, for a process that shares no store with its peers
-  bool weak() const;  // it has passed through the store, or is short enough to be guessed
+  bool weak() const;  // it comes from an unauthenticated key exchange, or is short
 
   const std::string& value() const { return value_; }
   const std::string& origin() const { return origin_; }  // for error messages
@@ -28,7 +25,7 @@ class JobSecret {
 
  private:
   std::string value_;
-  std::string origin_ = "PAPILIO_SECRET or its file";
+  std::string origin_;
 };
 
 }  // namespace papilio::pg

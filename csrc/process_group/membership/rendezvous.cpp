@@ -89,7 +89,7 @@ void requireAgreement(const Published& mine, int rank, const Published& theirs, 
                    " has another job secret (from ", theirs.secret_origin, ") than this rank ",
                    rank, " (from ", mine.secret_origin,
                    "), or its entry in the store was changed; set the same PAPILIO_SECRET, or a "
-                   "PAPILIO_SECRET_FILE with the same content, on all ranks, or on none");
+                   "PAPILIO_SECRET_FILE with the same content, on all ranks");
   TORCH_CHECK_WITH(DistBackendError, theirs.version == mine.version, "papilio: rank ", r, " runs ",
                    control::printable(std::as_bytes(std::span(theirs.version))), ", this rank ",
                    rank, " runs ", mine.version, "; ",

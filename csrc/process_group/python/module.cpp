@@ -147,18 +147,17 @@ Listeners listenersOf(const py::object& on_event, const py::object& on_group,
   return out;
 }
 
-c10::intrusive_ptr<BackendPapilio> create(const c10::intrusive_ptr<c10d::Store>& store, int rank,
-                                          int size, const std::string& name,
-                                          const Settings& settings,
-                                          std::chrono::milliseconds timeout, bool deferred,
-                                          bool rejoin, const py::object& on_event,
-                                          const py::object& on_group, const py::object& make_nccl,
-                                          bool replaces_nccl) {
+c10::intrusive_ptr<BackendPapilio> create(
+    const c10::intrusive_ptr<c10d::Store>& store, int rank, int size, const std::string& name,
+    const Settings& settings, std::chrono::milliseconds timeout, bool deferred, bool rejoin,
+    const py::object& on_event, const py::object& on_group, const py::object& make_nccl,
+    bool replaces_nccl, const std::pair<std::string, std::string>& secret) {
   const auto kept = std::make_shared<SharedStore::element_type>(store);
   const GroupSpec spec{name, settings, listenersOf(on_event, on_group, make_nccl, kept),
                        replaces_nccl};
   py::gil_scoped_release unlocked;
-  auto backend = BackendPapilio::atStore(*store, rank, size, spec, timeout, deferred, rejoin);
+  auto backend = BackendPapilio::atStore(*store, rank, size, spec, timeout,
+                                         {secret.first, secret.second}, deferred, rejoin);
   backend->members().keepStore(kept);
   return backend;
 }
@@ -309,7 +308,8 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
   m.def("seconds_waited", [] { return toSeconds(timeWaitedByThread()); });
   m.def("create", &create, py::arg("store"), py::arg("rank"), py::arg("size"), py::arg("name"),
         py::arg("settings"), py::arg("timeout"), py::arg("deferred"), py::arg("rejoin"),
-        py::arg("on_event"), py::arg("on_group"), py::arg("make_nccl"), py::arg("replaces_nccl"));
+        py::arg("on_event"), py::arg("on_group"), py::arg("make_nccl"), py::arg("replaces_nccl"),
+        py::arg("secret"));
   m.def("work_report", [](const c10::intrusive_ptr<c10d::Work>& work) -> py::object {
     if (const auto* done = dynamic_cast<const WorkDone*>(work.get())) {
       return toDict(done->report(), done->mode());

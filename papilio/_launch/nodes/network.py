@@ -1,10 +1,11 @@
 """Carries the launchers' messages through the stores that the first node and the spares host.
 
 A caller leaves its message in a store and reads that of the host. Each address has its own thread,
-so that a dead host delays no other.
+so that a dead host delays no other. Anybody can write to a store, so the messages are signed.
 """
 
 import contextlib
+import hmac
 import threading
 import time
 from collections.abc import Iterator
@@ -13,7 +14,7 @@ import torch.distributed as dist
 
 from papilio._launch.nodes.messages import Address, decode, encode
 from papilio._launch.nodes.rules import Places
-from papilio._membership.store import keys
+from papilio._membership.store import key_exchange, keys
 from papilio._membership.store.client import Client, Unreachable
 
 PREFIX = f"{keys.LAUNCH}/nodes"
@@ -29,8 +30,11 @@ def _key_of(name: str) -> str:
 
 
 class Network:
-    def __init__(self, places: Places, description: str) -> None:
+    def __init__(self, places: Places, description: str, secret: str) -> None:
         self.own_store: dist.Store | None = None
+        self.has_met_other_secret = False  # in the message of a store's host
+        self._secret = secret.encode()
+        self._fingerprint = key_exchange.fingerprint(secret)
         self._places = places
         self._description = description
         self._lock = threading.RLock()
@@ -45,14 +49,23 @@ class Network:
         with self._lock:
             yield self._places
 
+    def _sign(self, text: str) -> str:
+        signed = f"{self._description}\n{text}".encode(errors="replace")
+        return f"{hmac.new(self._secret, signed, 'sha256').hexdigest()} {text}"
+
     def _outgoing(self) -> str:
         with self._lock:
-            return encode(self._places.message(time.monotonic()))
+            return self._sign(encode(self._places.message(time.monotonic())))
 
-    def _receive(self, text: str | bytes) -> None:
+    def _receive(self, entry: str) -> bool:
+        """Returns False if the entry is not signed with this job's secret."""
+        text = entry.partition(" ")[2]
+        if not hmac.compare_digest(self._sign(text).encode(), entry.encode()):
+            return False
         if message := decode(text, self._places.count):
             with self._lock:
                 self._places.on_message(message)
+        return True
 
     def _run(self) -> None:
         while not self._ending.wait(_PERIOD):
@@ -77,7 +90,7 @@ class Network:
         with self.places() as places:
             nodes = enumerate(places.order.places if places.order else range(places.count))
             entries = {keys.generation(i): str(places.holder(p).generation) for i, p in nodes}
-            entries[_HOST] = self._outgoing()
+            entries |= {key_exchange.FINGERPRINT: self._fingerprint, _HOST: self._outgoing()}
         store.multi_set(list(entries), list(entries.values()))
 
     def _read_callers(self, store: dist.Store) -> None:
@@ -86,8 +99,8 @@ class Network:
         names = list(map(_key_of, set(store.get(_CALLERS).decode(errors="replace").split())))
         if not store.check(names):
             names = [name for name in names if store.check([name])]
-        for text in store.multi_get(names) if names else ():
-            self._receive(text)
+        for entry in store.multi_get(names) if names else ():
+            self._receive(entry.decode(errors="replace"))
 
     def _call(self, address: Address) -> None:
         with Client(*address) as client:
@@ -103,12 +116,15 @@ class Network:
 
     def _converse(self, client: Client, address: Address) -> None:
         name = self._places.name
+        # A first node that has returned must not generate a new secret.
+        client.post("compare_set", key_exchange.FINGERPRINT, "", self._fingerprint)
         client.post("set", _key_of(name), self._outgoing())
         if name not in client.text(_CALLERS).split():
             client.post("append", _CALLERS, f"{name}\n")
         is_last = False
         while not is_last:
-            self._receive(client.text(_HOST))
+            if (entry := client.text(_HOST)) and not self._receive(entry):
+                self.has_met_other_secret = True
             is_last = self._ending.wait(_PERIOD)
             with self.places() as places:
                 is_last |= address not in places.addresses()
