@@ -20,6 +20,7 @@ _COMMANDS = {
     "run": ("papilio.run", "starts n ranks of a training script; one that fails stops nobody"),
     "invite": ("papilio.invite", "writes an invitation to a job that `run --start` has founded"),
     "revoke": ("papilio.revoke", "revokes an invitation and removes its machine from the job"),
+    "unbind": ("papilio.unbind", "lets another machine use an invitation"),
     "pardon": ("papilio.pardon", "lifts a member's conviction"),
     "top": ("papilio.top", "live view of this host's jobs, one row per rank"),
     "scores": ("papilio.scores", "verifies a job's ledger and prints the members' scores"),

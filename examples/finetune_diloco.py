@@ -2,7 +2,7 @@
 
     pip install transformers
     papilio run --start examples/finetune_diloco.py              # on the owner's machine
-    papilio invite > anna.invite
+    papilio invite --role miner > anna.invite
     papilio run --join anna.invite examples/finetune_diloco.py   # on Anna's machine
 
 The defaults suit a few minutes on a CPU. All members need the same flags and the same text. Without

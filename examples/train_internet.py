@@ -1,7 +1,7 @@
 """Trains a classifier with members that join over the internet at any time.
 
     papilio run --start examples/train_internet.py              # on the owner's machine
-    papilio invite > anna.invite
+    papilio invite --role miner > anna.invite
     papilio run --join anna.invite examples/train_internet.py   # on Anna's machine
 
 After each step, all members print the same checksum of their weights.

@@ -1,4 +1,4 @@
-"""``papilio invite > anna.invite`` writes an invitation to a job that this host has started."""
+"""``papilio invite --role miner`` writes an invitation to a job that this host has started."""
 
 import contextlib
 import os
@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 from papilio._backend.runtime._status import EXIT_CANNOT_START, EXIT_USAGE, Parser, exit_statuses
 from papilio._membership.invitations import invitation, owner
+from papilio._membership.invitations.folder import JobFolder
 
 _STATUSES: dict[int | str, str] = {
     0: "the invitation or the list was printed",
@@ -18,10 +19,12 @@ _STATUSES: dict[int | str, str] = {
 
 def _list(job: owner.Owner) -> None:
     has_roles = any(entry.role for entry in job.entries)
+    bound = {serial for serial, one in JobFolder(job.public_key).bindings().items() if one.key}
     for serial, entry in enumerate(job.entries):
         ranks = "revoked" if entry.revoked else invitation.describe_ranks(entry.ranks)
         role = f"{entry.role or invitation.VALIDATOR:<11}" if has_roles else ""
-        print(f"{serial:>4}  {ranks:<18}{role}{entry.name}".rstrip())
+        used = "  (bound)" if serial in bound and not entry.revoked else ""
+        print(f"{serial:>4}  {ranks:<18}{role}{entry.name}{used}".rstrip())
 
 
 def _print_privately(text: str) -> None:
@@ -34,15 +37,15 @@ def _print_privately(text: str) -> None:
 def build_parser() -> Parser:
     parser = Parser(
         prog="papilio invite",
-        description="Prints an invitation for one machine. Anybody who has it can join the job.",
+        description="Prints an invitation for one machine. It is bound to the first that uses it.",
         epilog=exit_statuses(_STATUSES),
     )
-    parser.add_argument("--name", default="", help="a name by which you can revoke it")
+    parser.add_argument("--name", default="", help="a name for it, which all members see")
     parser.add_argument("--ranks", type=int, default=1, metavar="K", help="slots, one per GPU (1)")
     parser.add_argument(
         "--role",
         choices=[invitation.VALIDATOR, invitation.MINER],
-        help="a miner only contributes gradients; with a role, members see the name (validator)",
+        help="required without --no-slot; a single validator can ruin the model",
     )
     parser.add_argument(
         "--no-slot",
@@ -61,7 +64,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         parser.error(f"--ranks {options.ranks}: must be at least 1")
     if options.no_slot and (options.role == invitation.VALIDATOR or options.ranks != 1):
         parser.error("--no-slot is for a miner, which chooses its ranks with `papilio run -n`")
-    count, role = (0, invitation.MINER) if options.no_slot else (options.ranks, options.role or "")
+    if not (options.role or options.no_slot or options.list):
+        choices = "--role miner, --no-slot (a miner under DiLoCo) or --role validator"
+        parser.error(f"pass {choices}. {owner.ROLES}")
+    count, role = (0, invitation.MINER) if options.no_slot else (options.ranks, options.role)
     try:
         with owner.edit(options.job) as job:
             if options.list:

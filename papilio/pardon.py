@@ -52,7 +52,7 @@ def _pardon_invitation(options: argparse.Namespace) -> int:
     with owner.edit(options.job) as job:
         entry = job.entries[serial := job.find(options.invitation.strip(), first=FOUNDER)]
         job.decide(decisions.PARDON, serial)
-    told = deliver(job.issue(FOUNDER), options.peer)
+    told = deliver(job, options.peer)
     done = f"invitation {serial}{entry.name and f' ({entry.name})'} is pardoned"
     if entry.revoked:
         print(f"invitation {serial} stays revoked; the pardon only restores its score")

@@ -41,7 +41,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         own = job.issue(FOUNDER)
         # A rank that restarts on this host reads the list here, even if no member hears it now.
         JobFolder(own.owner).remember({}, own.revoked)
-        told = deliver(own, options.peer)
+        told = deliver(job, options.peer)
     except (OSError, ValueError, RuntimeError) as error:
         print(f"papilio.revoke: {error}", file=sys.stderr)
         return EXIT_CANNOT_START

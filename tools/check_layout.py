@@ -106,7 +106,7 @@ LAYERS = [
     "_launch.clock", "_launch.preemption", "_launch.nodes",
     "_launch.output", "_launch.placement", "_launch.rendezvous", "_launch.recovery", "_launch",
     "_api", "__init__", "integrations._bittensor", "integrations", "bench", "bench.gpus",
-    "doctor", "invite", "pardon", "revoke", "run", "scores", "top",
+    "doctor", "invite", "pardon", "revoke", "run", "scores", "top", "unbind",
     "integrations._bittensor.command", "__main__",
 ]  # fmt: skip
 # These parts stand side by side, so the first of a pair may not import the second either.
@@ -119,7 +119,8 @@ SIDE_BY_SIDE = {
 PURE_MODULES = {f"papilio.{name}" for name in [
     "_backend.group.layout", "_backend.group.table", "_backend.group.untrusted",
     "_backend.group.view", "_backend.saving.rules", "_state.records",
-    "_membership.store.arrival_rules", "_membership.links.requests",
+    "_membership.invitations.bindings", "_membership.store.arrival_rules",
+    "_membership.links.requests",
     "_ledger.rules", "_ledger.bans",
     "_job.transfer.donors", "_job.definition.definition_rules", "_job.data.turns",
     "_job.data.shard_rules", "_job.data.readers", "_job.checkpoints.lineage",

@@ -25,6 +25,7 @@ PARSERS = {
     "run": "papilio._launch.arguments",
     "invite": "papilio.invite",
     "revoke": "papilio.revoke",
+    "unbind": "papilio.unbind",
     "pardon": "papilio.pardon",
     "top": "papilio.top",
     "scores": "papilio.scores",

@@ -21,7 +21,7 @@ from bench.bed.ports import reserved_port
 from bench.bed.processes import Host, Program, children
 from papilio._membership.invitations import owner
 from papilio._membership.invitations.folder import JobFolder
-from papilio._membership.invitations.invitation import FOUNDER, Invitation
+from papilio._membership.invitations.invitation import FOUNDER, VALIDATOR, Invitation
 
 OWNER = 0  # the host that founds the job
 PORT = 29600  # of each host on a bed
@@ -220,11 +220,15 @@ class InvitedJob(Members, contextlib.ExitStack):
         return self.folder / f"host{host}.invite"
 
     def invite(self, host: int, *flags: str) -> pathlib.Path:
-        """Runs ``papilio invite``, and returns the file that ``join()`` uses for the host."""
-        named = ["--name", f"host{host}", *self._invite_flags.get(host, ())]
+        """Runs ``papilio invite``, and returns the file that ``join()`` uses for the host.
+
+        Without other flags the host is a validator, because it is one of our own.
+        """
+        given = ["--name", f"host{host}", *self._invite_flags.get(host, ()), *flags]
+        role = [] if {"--role", "--no-slot"} & set(given) else ["--role", VALIDATOR]
         path = self.invitation(host)
         path.touch(0o600)
-        path.write_text(self.as_owner("invite", *named, *flags))
+        path.write_text(self.as_owner("invite", *given, *role))
         return path
 
     def join(self, host: int, *flags: object, using: object = None, **options: Any) -> Command:
@@ -250,7 +254,7 @@ class InvitedJob(Members, contextlib.ExitStack):
             stored.announced = [stored.local]
             return stored.issue(FOUNDER)
 
-    def issue(self, host: int, name: str, ranks: int = 1, role: str = "") -> Invitation:
+    def issue(self, host: int, name: str, ranks: int = 1, role: str = VALIDATOR) -> Invitation:
         """Does the work of ``invite()`` in this process."""
         with self._owner_file() as stored:
             invited = stored.invite(name, ranks, role)

@@ -51,6 +51,10 @@ LocalAddress chosen(const std::string& wanted, const std::vector<LocalAddress>& 
   for (const auto& local : all) {
     if (local.address == wanted) return local;
     if (local.interface == wanted) return stableFor(local, all);
+    // The loopback interface lists only one of its many addresses.
+    if (local.address == "127.0.0.1" && wanted.starts_with("127.")) {
+      return {local.interface, wanted, true};
+    }
     known += (known.empty() ? "" : ", ") + local.interface + " (" + local.address + ")";
   }
   throw std::invalid_argument("PAPILIO_INTERFACE/interface '" + wanted +

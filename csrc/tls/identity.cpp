@@ -31,16 +31,13 @@ ByteView withoutSignature(ByteView bytes) { return bytes.first(bytes.size() - si
 
 Bytes issueTicket(const Key& owner_seed, const Ticket& ticket) {
   ByteWriter writer;
-  const bool plain = !ticket.miner && ticket.name.empty();
-  writer.write(plain ? kPlainTicket : kTicketWithRole);
+  writer.write(kTicketWithRole);
   writer.write(ticket.key);
   writer.write(ticket.serial);
   writer.write(ticket.first_slot);
   writer.write(ticket.slots);
-  if (!plain) {
-    writer.write(static_cast<std::uint8_t>(ticket.miner));
-    writer.writeText(ticket.name, kMaxNameBytes);
-  }
+  writer.write(static_cast<std::uint8_t>(ticket.miner));
+  writer.writeText(ticket.name, kMaxNameBytes);
   return joined(writer.view(), sign(owner_seed, statement(kTicketPurpose, writer.view())));
 }
 

@@ -18,7 +18,7 @@ struct Ticket {
   std::uint64_t serial = 0;
   std::uint16_t first_slot = 0;
   std::uint16_t slots = 0;
-  // Version 1 lacks these two. It is still issued if neither is set.
+  // A stored ticket of version 1 lacks these two.
   bool miner = false;
   std::string name{};
 };

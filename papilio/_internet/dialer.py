@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterable
 from typing import Any
 
-from papilio._membership.invitations import addresses
+from papilio._membership.invitations import addresses, bindings
 from papilio._membership.links import mail
 
 
@@ -19,7 +19,9 @@ class Outcome:
     @property
     def final(self) -> bool:
         """Whether this job has refused the call, rather than another one on an old address."""
-        return self.refused and ("revoked" in self.why or "version" in self.why)
+        return self.refused and any(
+            one in self.why for one in ("revoked", "version", bindings.REFUSAL)
+        )
 
 
 def _dial(network: Any, address: str) -> Outcome:

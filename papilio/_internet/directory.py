@@ -1,4 +1,4 @@
-"""Finds the processes of a job, and exchanges addresses, deaths and the owner's decisions."""
+"""Finds a job's processes, and exchanges addresses, deaths, bindings and the owner's decisions."""
 
 import contextlib
 import dataclasses
@@ -12,8 +12,9 @@ from papilio import _native
 from papilio._backend.group.view import is_miner
 from papilio._backend.runtime import _gpus
 from papilio._internet.dialer import Dialer
+from papilio._internet.doorkeeper import Doorkeeper
 from papilio._internet.greeting import Greeting
-from papilio._membership.invitations import addresses, decisions, revocations
+from papilio._membership.invitations import addresses, bindings, decisions, revocations
 from papilio._membership.invitations.folder import JobFolder
 from papilio._membership.invitations.invitation import Invitation
 from papilio._membership.links import mail
@@ -25,6 +26,9 @@ _TICK = 0.25
 _POLL = 0.05
 _REST = 0.005  # per peer
 _GREETING, _ENDED = "contact/greeting", "contact/ended"
+BINDINGS, MEASURE, RATE = "contact/bindings", "contact/measure", "contact/rate"
+# Commands such as `papilio doctor` need only these, which carry no data and bind no invitation.
+_OF_VISITORS = (_GREETING, _ENDED, MEASURE, RATE)
 _ENDED_PURPOSE = b"papilio process ended 1\0"
 _SIGNATURE = 64  # bytes
 
@@ -35,6 +39,7 @@ class Peer:
     probes: Dialer  # calls the peer back, to learn whether it can be dialled
     heard: Greeting | None = None
     told: Greeting | None = None
+    told_bindings: bindings.Table = dataclasses.field(default_factory=dict)
 
 
 class Directory:
@@ -57,7 +62,10 @@ class Directory:
         )
         self.network.revoke(serials)
         self.record: str = self.network.record
+        self.doorkeeper = Doorkeeper(invitation, seed, self.network)
+        self._admitted: set[str] = set()
         self.mail = mail.of(self.network)
+        self.mail.admits = lambda sender, topic: topic in _OF_VISITORS or self._admits(sender)
         self.dialer = Dialer(self.network)
         self._seed = seed
         self._extra = list(extra)
@@ -69,6 +77,7 @@ class Directory:
         self._wake = threading.Event()
 
     def start(self, on_tick: Callable[[], None] = lambda: None) -> None:
+        self.mail.serve(BINDINGS, self._on_bindings)
         self.mail.serve(_GREETING, self._on_greeting)
         self.mail.serve(_ENDED, self._on_ended)
         self.mail.spawn(self._run, on_tick)
@@ -114,6 +123,13 @@ class Directory:
         """Returns those of ``members()`` whose word on the job counts."""
         return {record: heard for record, heard in self.members().items() if not is_miner(record)}
 
+    def bound_elsewhere(self) -> str:
+        """Returns the refusal if validators know another key, and none accepts this one."""
+        if any(one.rank not in self.invitation.ranks for one in self.validators().values()):
+            return ""
+        outcomes = self.dialer.outcomes().values()
+        return next((one.why for one in outcomes if one.final and bindings.REFUSAL in one.why), "")
+
     def has_dialled_all(self) -> bool:
         """Whether every address has failed or answered, and every validator has sent a greeting."""
         outcomes = self.dialer.outcomes()
@@ -149,6 +165,7 @@ class Directory:
         # A link that has ended is listed only for a while.
         self._peers = {record: peer for record, peer in self._peers.items() if record in links}
         self._ended.intersection_update(links)
+        self._admitted.intersection_update(links)
         for record, link in links.items():
             if link["state"] == "ended":
                 self._peers.pop(record, None)
@@ -184,9 +201,33 @@ class Directory:
         if peer.told is None:
             for notice in self._own_notices:
                 self.mail.notify(record, _ENDED, notice)
+        if self.own.rank is not None and not self.invitation.miner:
+            self._tell_bindings(record, peer)
         if peer.told != greeting:
             peer.told = greeting
             self.mail.notify(record, _GREETING, greeting.encode())
+
+    def _tell_bindings(self, record: str, peer: Peer) -> None:
+        table, told = self.doorkeeper.table, peer.told_bindings
+        if told is table or not peer.heard or peer.heard.rank is None:
+            return
+        news = [one for serial, one in table.items() if told.get(serial) != one]
+        some = news[: bindings.PER_MESSAGE]
+        if not some or self.mail.notify(record, BINDINGS, bindings.encode(some)):
+            peer.told_bindings = table if some == news else bindings.merged(told, some)
+
+    def _admits(self, record: str) -> bool:
+        if record not in self._admitted:
+            link = self.mail.links().get(record, {})
+            if "key" not in link or not self.doorkeeper.admits(link["serial"], link["key"]):
+                return False
+            self._admitted.add(record)
+            self.wake()
+        return True
+
+    def _on_bindings(self, sender: str, payload: bytes) -> None:
+        self.doorkeeper.on_told(payload, self.mail.links()[sender]["serial"], is_miner(sender))
+        self.wake()
 
     def _probe(self, peer: Peer) -> str | None:
         """Dials only the IP address that the peer has called from, never one that it names."""
@@ -207,6 +248,8 @@ class Directory:
                 return
             first, count = peer.link["first_slot"], peer.link["slots"]
             heard = Greeting.decode(payload, range(first, first + count), self.invitation.owner)
+            if heard.rank is not None and not self._admits(sender):
+                return
             serials = revocations.verify(self.invitation.owner, heard.revoked)
             if peer.heard is None:
                 peer.told = None  # ours may have arrived before the peer served the topic

@@ -171,10 +171,9 @@ def _open_directory(rank: int, settings: Any) -> Directory:
         raise Refused("another process on this host runs this rank; stop it first") from None
     peers = (_environment.text("PAPILIO_PEERS") or "").split()
     seed = folder.member_seed(invited.serial)
-    Group.credentials = Credentials(
-        invited.owner, invited.ticket, invited.seed, seed, invited.serial, invited.name
-    )
     directory = Directory(invited, settings, seed, peers)
+    identity = (invited.owner, invited.ticket, invited.seed, seed, invited.serial, invited.name)
+    Group.credentials = Credentials(*identity, admits=directory.doorkeeper.admits)
     _cleanup.callback(lock.write, "")
     _cleanup.callback(directory.close)
     if predecessor := lock.predecessor():

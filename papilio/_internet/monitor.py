@@ -64,6 +64,8 @@ class Monitor:
             self._follow_validators(world)
         if directory.is_revoked:
             self._end(REVOKED, EXIT_REFUSED)
+        if self._begins("bound", bool(refusal := directory.bound_elsewhere())):
+            self._end(refusal, EXIT_REFUSED)
         runs = {heard.place for heard in directory.validators().values()}
         if self._begins("replaced", not inside and bool(runs) and place not in runs):
             self._end("the founder has started the job again; run the same command to join it")
@@ -113,6 +115,10 @@ class Monitor:
 
     def _save(self) -> None:
         directory = self._directory
+        try:
+            directory.doorkeeper.store()
+        except (OSError, ValueError) as error:
+            self._say(f"cannot save who has used the invitations ({error}); check PAPILIO_HOME")
         known, revoked, decided = current = directory.known, directory.revoked, directory.decisions
         if current == self._saved:
             return

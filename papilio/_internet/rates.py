@@ -5,11 +5,10 @@ import math
 import struct
 import time
 
-from papilio._internet.directory import CALL_TIMEOUT, Directory, wait_for
+from papilio._internet.directory import CALL_TIMEOUT, MEASURE, RATE, Directory, wait_for
 
 SECONDS = 2.0
 _PAUSE = 60.0  # seconds between measurements, which compete with the member's training
-_MEASURE, _RATE = "contact/measure", "contact/rate"
 
 
 def serve(directory: Directory) -> None:
@@ -18,24 +17,24 @@ def serve(directory: Directory) -> None:
     def measure(record: str) -> None:
         with contextlib.suppress(RuntimeError):  # the engine has ended
             (rate,) = directory.network.measure([record], SECONDS)
-            directory.mail.notify(record, _RATE, struct.pack("<d", rate))
+            directory.mail.notify(record, RATE, struct.pack("<d", rate))
 
     def on_request(sender: str, payload: bytes) -> None:
         nonlocal allowed_at
         if time.monotonic() < allowed_at:
-            directory.mail.notify(sender, _RATE, b"")
+            directory.mail.notify(sender, RATE, b"")
         else:
             allowed_at = time.monotonic() + _PAUSE
             directory.mail.spawn(measure, sender)
 
-    directory.mail.serve(_MEASURE, on_request)
+    directory.mail.serve(MEASURE, on_request)
 
 
 def download(directory: Directory, record: str) -> float | None:
     """Returns bytes per second, or None if the member declines or does not answer."""
     answers: dict[str, bytes] = {}
-    directory.mail.serve(_RATE, answers.__setitem__)
-    directory.mail.notify(record, _MEASURE, b"")
+    directory.mail.serve(RATE, answers.__setitem__)
+    directory.mail.notify(record, MEASURE, b"")
     wait_for(lambda: record in answers, SECONDS + CALL_TIMEOUT)
     if len(answer := answers.get(record, b"")) != 8:
         return None

@@ -48,7 +48,7 @@ several nodes:
 
 over the internet:
   papilio run --start --announce home.example.org train.py    (the owner)
-  papilio invite --name anna > anna.invite                    (the owner, once for each machine)
+  papilio invite --name anna --role miner > anna.invite       (the owner, once for each machine)
   papilio run --join anna.invite train.py                     (the volunteer, at any time)
 
 open to anybody:

@@ -39,6 +39,9 @@ class InvitedJob(contextlib.ExitStack):
         super().__init__()
         self._options = options
         self._reported = {""}
+        self._interface = _environment.text("PAPILIO_INTERFACE") or addresses.loopback_host(
+            options.announce.split(",") if options.announce else ()
+        )
         status = os.path.abspath(os.path.expanduser(options.status)) if options.status else ""
         self._variables = {"PAPILIO_STATUS": status, "PAPILIO_MANIFEST": "", "PAPILIO_OPEN": ""}
 
@@ -68,6 +71,7 @@ class InvitedJob(contextlib.ExitStack):
         except (OSError, ValueError) as error:
             raise CannotStart(str(error)) from None
         self.ranks = own[:count]
+        self._interface = self._interface or invited.interface(options.announce)
         self.summary = f"job {invitation.job_id(invited.owner)} with {invited.slots} slots"
         if invited.allow_pickle:
             say(invitation.PICKLE_WARNING)
@@ -97,7 +101,7 @@ class InvitedJob(contextlib.ExitStack):
     def _found(self, count: int) -> invitation.Invitation:
         options, native = self._options, _native.load()
         settings = native.Settings()
-        settings.interface = _environment.text("PAPILIO_INTERFACE") or ""
+        settings.interface = self._interface
         settings.listen = options.listen
         own = [addresses.join(ip, int(options.listen)) for ip in native.reach(settings, "")[1]]
         widest = max(map(addresses.scope, own))
@@ -138,6 +142,7 @@ class InvitedJob(contextlib.ExitStack):
             "PAPILIO_HOME": str(files.home()),
             "PAPILIO_INVITATION": str(self._path),
             "PAPILIO_TRANSPORT": "tls",
+            "PAPILIO_INTERFACE": self._interface,
             "PAPILIO_LISTEN": options.listen,
             "PAPILIO_ANNOUNCE": options.announce,
             "PAPILIO_PEERS": " ".join(options.peer),

@@ -117,6 +117,8 @@ def check(parser: argparse.ArgumentParser, options: argparse.Namespace) -> bool:
             each = [addresses.normalize(one, port + 2 * index) for index, one in listed]
         except ValueError as error:
             parser.error(f"--announce: {error}")
+        if len({addresses.loopback_host([one]) for one in each}) > 1:
+            parser.error("--announce: give all ranks the same loopback address, or none")
         announce, port = ",".join(each), int(listen or addresses.split(each[0])[1])
     options.announce, options.listen = announce, str(port) if listen or announce or founds else ""
     return True

@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from papilio import _environment, admission
+from papilio import admission
 from papilio._internet.open import consent, reception
 from papilio._internet.open.limits import RateLimit
 from papilio._internet.open.registrar import Registrar
@@ -97,9 +97,7 @@ class FounderJob(InvitedJob):
         code = JoinCode(invited.owner, (options.reception or ways[0], *ways[1:]))
         host, port = addresses.split(_below(job.local))
         try:
-            listener = reception.listen(
-                host if _environment.text("PAPILIO_INTERFACE") else "", port
-            )
+            listener = reception.listen(host if self._interface else "", port)
         except OSError as error:
             raise ValueError(
                 f"cannot take applications on port {port} ({os.strerror(error.errno or 0)}); pass "

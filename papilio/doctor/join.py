@@ -10,6 +10,7 @@ from papilio._internet.directory import CALL_TIMEOUT, Directory, wait_for
 from papilio._internet.entrance import REVOKED
 from papilio._internet.visit import visit
 from papilio._membership.invitations import files, invitation, join_code
+from papilio._membership.invitations.folder import JobFolder
 from papilio.doctor import miner
 from papilio.doctor.facts import Line
 
@@ -30,11 +31,16 @@ def examine(options: argparse.Namespace) -> Iterator[Line]:
         yield Line(
             "invitation", "other users have access to it", advice=f"chmod 600 {options.join}"
         )
+    try:
+        seed = JobFolder(invited.owner).member_seed(invited.serial)
+    except (OSError, ValueError) as error:
+        yield Line("this host", f"it has no usable key: {error}", True, "check PAPILIO_HOME")
+        return
     if not invited.ranks:
-        yield from (miner.examine_validators(invited, options.peer), _congestion_control())
+        yield from (miner.examine_validators(invited, seed, options.peer), _congestion_control())
         return
     try:
-        with visit(invited, options.peer, options.listen, options.announce) as directory:
+        with visit(invited, options.peer, options.listen, options.announce, seed) as directory:
             wait_for(directory.has_dialled_all, CALL_TIMEOUT)
             yield from _members(directory)
             if record := next(iter(directory.ranks()), None):

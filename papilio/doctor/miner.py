@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import secrets
 from collections.abc import Iterator, Sequence
 
 from papilio._internet.directory import CALL_TIMEOUT
@@ -13,7 +12,7 @@ from papilio._membership.invitations import join_code
 from papilio._membership.invitations.folder import JobFolder
 from papilio._membership.invitations.invitation import Invitation
 from papilio._miners.client.client import Client
-from papilio._miners.rules.messages import FIRST_KEY, MOST_RANKS
+from papilio._miners.rules.messages import CHECKED, FIRST_KEY, MOST_RANKS
 from papilio.doctor.facts import Line
 
 
@@ -32,23 +31,24 @@ def examine_code(given: str) -> Iterator[Line]:
         yield Line("job", str(error), True)
 
 
-def examine_validators(invited: Invitation, peers: Sequence[str]) -> Line:
+def examine_validators(invited: Invitation, seed: bytes, peers: Sequence[str]) -> Line:
     async def connect() -> Line:
         key, changed = FIRST_KEY * invited.serial + MOST_RANKS - 1, asyncio.Event()
 
         def on_change() -> None:
-            if client.run or client.refusal:
+            if client.refusal:
                 changed.set()
 
-        client = Client(invited, secrets.token_bytes(32), key, peers, on_change)
+        client = Client(invited, seed, key, peers, on_change)
+        client.only_check()
         task = asyncio.ensure_future(client.serve())
         with contextlib.suppress(asyncio.TimeoutError):
             await asyncio.wait_for(changed.wait(), CALL_TIMEOUT)
         task.cancel()
+        if client.refusal and client.refusal.kind == CHECKED:
+            return Line("validators", "one of them answers, and accepts this miner")
         if client.refusal:
             return Line("validators", f"they refuse this miner: {plain(client.refusal.why)}", True)
-        if client.run:
-            return Line("validators", "one of them answers, and accepts this miner")
         failures = "; ".join(f"{address}: {why}" for address, why in client.failures.items())
         advice = "if the job is running, add the address of a validator with --peer HOST:PORT"
         return Line("validators", f"none answers ({failures or 'no reply'})", True, advice=advice)

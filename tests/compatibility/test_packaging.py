@@ -92,7 +92,7 @@ def test_invite_scores_and_top_need_no_torch(bare, tmp_path):
     shutil.copytree(released / "invitations/format-2/state", tmp_path / "state")
     (tmp_path / "state/owner/default.key").chmod(0o600)
     home = {"PAPILIO_HOME": str(tmp_path / "state")}
-    assert "papilio.invite: wrote" in output(bare, "-c", COMMAND, "invite", "--name=ben", **home)
+    assert "papilio.invite: wrote" in output(bare, "-c", COMMAND, "invite", "--no-slot", **home)
     ledger = (released / "ledgers/format-1.jsonl", "--trust=a3c2f18c9e352b0c248bf50c")
     assert "score" in output(bare, "-c", COMMAND, "scores", *ledger)
     assert "usage: papilio top" in output(bare, "-c", COMMAND, "top", "--help")

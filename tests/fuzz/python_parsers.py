@@ -77,13 +77,16 @@ def open_spool():
 
 
 def serve_miner(data):
-    gate, library = SimpleNamespace(refusal=nothing, on_notice=nothing), Library(0)
+    gate, library = (
+        SimpleNamespace(refusal=nothing, on_notice=nothing, admits=lambda *_: True),
+        Library(0),
+    )
     library.add_result(1, b"{}", [b"mean"], 4)
     server = Server(SimpleNamespace(send=nothing), open_spool()[0], library, gate)
     server.set_validators({"all": []})
     for index, message in enumerate(data.split(SEPARATOR)):
         with server.changed:
-            server._on_event(1, float(index), message, None if index else (1, 0, 0, "anna"))
+            server._on_event(1, float(index), message, None if index else (1, 0, 0, "anna", b""))
     for upload in server.sessions.ready.values():
         upload.delivery()
 

@@ -1,5 +1,7 @@
 """Jobs with invitations whose founders and volunteers crash, return and are revoked."""
 
+import shutil
+
 import pytest
 from cluster import wait_until
 from volunteers import Volunteers, steps, trains_with
@@ -74,7 +76,7 @@ def test_joining_and_revoking_need_no_founder(tmp_path, monkeypatch):
     assert revocations.verify(owner, JobFolder(owner).recall()[1]) == [3]
 
 
-def test_an_invitation_serves_one_machine_at_a_time(tmp_path):
+def test_an_invitation_serves_one_machine(tmp_path):
     with (
         Bed([LINK] * 3, nat=[1, 2]) as bed,
         Volunteers(tmp_path, bed=bed, patience=PATIENCE) as job,
@@ -85,8 +87,11 @@ def test_an_invitation_serves_one_machine_at_a_time(tmp_path):
         same_host = job.join(1)
         other_host = job.join(2, using=job.invitation(1))
         assert same_host.ends() == 69 and "already running" in same_host.text()
-        assert other_host.ends() == 2 and "already using this invitation" in other_host.text()
+        assert other_host.ends() == 2 and "bound to another machine" in other_host.text()
         trains_with(anna, 0, 1)
+        shutil.copytree(job.home(1), job.home(2), dirs_exist_ok=True)
+        same_key = job.join(2, using=job.invitation(1))
+        assert same_key.ends() == 2 and "already using this invitation" in same_key.text()
         anna.stop()
         moved = job.join(2, using=job.invitation(1))
         trains_with(moved, 0, 1)

@@ -40,6 +40,9 @@ const char* Clients::whyRefused(Connection& connection) const {
     return "[final] the job's owner has revoked this invitation; ask for a new one";
   }
   if (!open_) return "it does not train with DiLoCo yet";
+  // Before it is open, this validator may not have heard of a release.
+  static const std::string wrong_key = "[final] " + std::string(kBoundElsewhere);
+  if (site_.hasWrongKey(member)) return wrong_key.c_str();
   if (!member.ticket.miner || connection.nested())
     return "it serves only miners that call directly";
   if (isReservedDescriptor(connection.socket().native_handle())) {
@@ -67,18 +70,18 @@ void Clients::answer(const ConnectionPtr& connection, ByteView message) {
       },
       [this, id](std::error_code, bool) { close(id); });
   connection->onWritten([this, id] { write(id); });
-  onMessage(id, message, connection->session().peer().ticket);
+  onMessage(id, message, connection->session().peer());
 }
 
-void Clients::onMessage(ClientId id, ByteView message, std::optional<tls::Ticket> ticket) {
+void Clients::onMessage(ClientId id, ByteView message, std::optional<tls::Member> member) {
   Client& client = clients_.at(id);
-  if (site_.isRevoked(client.connection->session().peer())) return close(id);
+  if (site_.isBarred(client.connection->session().peer())) return close(id);
   client.unread_bytes += sizeof(ClientEvent) + message.size();
   const bool pauses = client.unread_bytes > kClientReadAhead;
   if (pauses) client.connection->pause();
   std::string text(reinterpret_cast<const char*>(message.data()), message.size());
   site_.config.access->client_inbox.put(
-      {id, realTime(), std::move(text), std::move(ticket), pauses});
+      {id, realTime(), std::move(text), std::move(member), pauses});
 }
 
 void Clients::setOpen(bool open) {

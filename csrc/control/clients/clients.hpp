@@ -32,7 +32,7 @@ class Clients final : public ClientService {
   };
 
   const char* whyRefused(Connection& connection) const;
-  void onMessage(ClientId id, ByteView message, std::optional<tls::Ticket> ticket);
+  void onMessage(ClientId id, ByteView message, std::optional<tls::Member> member);
   void write(ClientId id);
 
   Site& site_;

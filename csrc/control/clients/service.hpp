@@ -20,7 +20,7 @@ struct ClientEvent {
   ClientId client = 0;
   Time arrival{};
   std::optional<std::string> message;  // none if the connection has ended
-  std::optional<tls::Ticket> ticket;   // only with the first message
+  std::optional<tls::Member> member;   // only with the first message
   bool paused = false;                 // nothing more is read until resume()
 };
 

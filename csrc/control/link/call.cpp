@@ -62,7 +62,7 @@ void Call::onConnected(std::error_code error) {
 
 void Call::onFrame(Kind kind, ByteView body) {
   const auto self = shared_from_this();
-  if (kind == Kind::secured && site_.isRevoked(connection_->session().peer())) {
+  if (kind == Kind::secured && site_.isBarred(connection_->session().peer())) {
     fail(Failure::other, "the member there is no longer invited");
   } else if (!target_.behind || connection_->nested()) {
     on_frame_(*this, kind, body);

@@ -62,14 +62,14 @@ void Forwarder::pickUp(const ConnectionPtr& callee, std::uint64_t token) {
 void Forwarder::tick(Time now) {
   for (auto next = pairs_.begin(); next != pairs_.end();) {
     auto& [token, pair] = *next++;
-    bool revoked = site_.isRevoked(pair.caller->session().peer());
+    bool barred = site_.isBarred(pair.caller->session().peer());
     if (pair.callee) {
       const std::uint64_t bytes = pair.caller->bytesRead() + pair.callee->bytesRead();
       if (bytes != pair.bytes) pair.active = now;
       site_.counters.forwarded_bytes += bytes - std::exchange(pair.bytes, bytes);
-      revoked = revoked || site_.isRevoked(pair.callee->session().peer());
+      barred = barred || site_.isBarred(pair.callee->session().peer());
     }
-    if (revoked || now - pair.active > kIdleLimit) close(token);
+    if (barred || now - pair.active > kIdleLimit) close(token);
   }
 }
 

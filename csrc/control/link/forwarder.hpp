@@ -17,7 +17,7 @@ class Forwarder {
   // connections.
   std::optional<std::uint64_t> hold(const ConnectionPtr& caller, const tls::Key& callee);
   void pickUp(const ConnectionPtr& callee, std::uint64_t token);
-  // Closes pairs that are idle or have a revoked end.
+  // Closes pairs that are idle or have a barred end.
   void tick(Time now);
   void closeAll();
 

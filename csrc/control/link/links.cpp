@@ -132,6 +132,9 @@ void Links::answer(const ConnectionPtr& connection, Kind kind, ByteView body) {
   if (site_.isRevoked(connection->session().peer())) {
     return refuse(*connection, "the job's owner has revoked this invitation; ask for a new one");
   }
+  if (site_.hasWrongKey(connection->session().peer())) {
+    return refuse(*connection, std::string(kBoundElsewhere));
+  }
   // An open job gives such tickets to anybody, who could otherwise use up links and forwarding.
   if (const auto& ticket = connection->session().peer().ticket; ticket.miner && ticket.slots == 0) {
     return refuse(*connection, "a miner without a slot can only be the client of a validator");
@@ -283,6 +286,18 @@ void Links::revoke(const std::vector<std::uint64_t>& serials) {
   for (auto& [record, link] : links_) {
     if (const auto& member = link.member(); member && site_.isRevoked(*member)) {
       link.end(engine::DownCause::connection_closed, "the owner has revoked its invitation");
+    }
+  }
+}
+
+void Links::bind(const Bindings& changed) {
+  for (const auto& [serial, key] : changed) {
+    site_.bound.erase(serial);
+    if (key) site_.bound.emplace(serial, *key);
+  }
+  for (auto& [record, link] : links_) {
+    if (const auto& member = link.member(); member && site_.hasWrongKey(*member)) {
+      link.end(engine::DownCause::connection_closed, "another key has used its invitation first");
     }
   }
 }

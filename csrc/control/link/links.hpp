@@ -33,6 +33,7 @@ class Links final : public LinkService, private Link::Observer {
   std::string seenAs() const override;
   bool post(const std::string& record, ByteView mail) override;
   void revoke(const std::vector<std::uint64_t>& serials) override;
+  void bind(const Bindings& changed) override;
   void declareEnded(const std::string& record) override;
   void flood(const std::string& record, Duration duration) override;
 

@@ -1,10 +1,11 @@
 // What links offer outside the engine: discovery, messages between processes that share no group,
-// revocation and measurements.
+// revocations, bindings and measurements.
 #pragma once
 
 #include <condition_variable>
 #include <deque>
 #include <functional>
+#include <map>
 #include <mutex>
 #include <optional>
 #include <string>
@@ -18,6 +19,8 @@ namespace papilio::control {
 
 inline constexpr std::size_t kMaxMailBytes = 1 << 20;
 inline constexpr std::size_t kEndedLinksKept = 256;
+
+using Bindings = std::map<std::uint64_t, std::optional<tls::Key>>;  // by serial number
 
 struct LinkInfo {
   std::string record;
@@ -58,6 +61,8 @@ class LinkService {
   virtual void declareEnded(const std::string& record) = 0;
   // Sends test data as fast as the network takes it.
   virtual void flood(const std::string& record, Duration duration) = 0;
+  // Refuses all other keys with these invitations from now on. No key releases an invitation.
+  virtual void bind(const Bindings& changed) = 0;
 };
 
 // The mail that has arrived. Thread-safe.

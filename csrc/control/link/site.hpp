@@ -2,6 +2,7 @@
 #pragma once
 
 #include <cstring>
+#include <map>
 #include <set>
 
 #include "control/connection.hpp"
@@ -13,6 +14,11 @@ namespace papilio::control {
 
 using tls::ByteView;
 
+// papilio/_membership/invitations/bindings.py recognizes the words "bound to another".
+inline constexpr std::string_view kBoundElsewhere =
+    "this invitation is bound to another machine, which used it first; ask the job's owner for a "
+    "new one, or for `papilio unbind NAME` if you have moved or lost PAPILIO_HOME";
+
 struct Site {
   asio::io_context& io;
   engine::DriveLock& drive_lock;
@@ -22,8 +28,16 @@ struct Site {
   engine::ControlCounters& counters;
   asio::ip::address seen_as{};  // by the peers; unspecified until one has said so
   std::set<std::uint64_t> revoked{};
+  std::map<std::uint64_t, tls::Key> bound{};  // the only key that may use an invitation
 
   bool isRevoked(const tls::Member& member) const { return revoked.contains(member.ticket.serial); }
+  bool hasWrongKey(const tls::Member& member) const {
+    const auto found = bound.find(member.ticket.serial);
+    return found != bound.end() && found->second != member.key;
+  }
+  bool isBarred(const tls::Member& member) const {
+    return isRevoked(member) || hasWrongKey(member);
+  }
   LinkHello helloOver(Connection& connection) const;
   // Returns nullopt unless the hello is well-formed and its record has the peer's key and role.
   std::optional<LinkHello> readHello(const Connection& connection, ByteView bytes);

@@ -2,6 +2,8 @@
 
 #include <pybind11/stl.h>
 
+#include "keys/convert.hpp"
+
 namespace papilio::pg {
 
 ClientPort::ClientPort(LinkClient links) : links_(std::move(links)) {
@@ -26,10 +28,12 @@ pybind11::list ClientPort::receive(double timeout) const {
     }
   }
   py::list out;
-  for (const auto& [client, arrival, message, ticket, paused] : events) {
+  for (const auto& [client, arrival, message, member, paused] : events) {
     py::object terms = py::none();
-    if (ticket) {
-      terms = py::make_tuple(ticket->serial, ticket->first_slot, ticket->slots, ticket->name);
+    if (member) {
+      const tls::Ticket& ticket = member->ticket;
+      terms = py::make_tuple(ticket.serial, ticket.first_slot, ticket.slots, ticket.name,
+                             keys::pythonBytes(member->key));
     }
     const py::object content = message ? py::object(py::bytes(*message)) : py::object(py::none());
     out.append(py::make_tuple(client, toSeconds(arrival - Time{}), content, terms));

@@ -131,6 +131,13 @@ void bindNetwork(py::module_& m) {
                           double seconds) {
     return network.links.measure(records, fromSeconds(seconds));
   };
+  const auto bind = [](const Network& network, const std::map<std::uint64_t, std::string>& given) {
+    control::Bindings changed;
+    for (const auto& [serial, key] : given) {
+      changed[serial] = key.empty() ? std::nullopt : std::optional(keyFrom(key));
+    }
+    network.links.call([changed](LinkService& links) { links.bind(changed); });
+  };
   const auto serve = [](const Network& network) { return ClientPort(network.links); };
   ClientPort::bind(m);
   py::class_<Network>(m, "Network")
@@ -142,6 +149,7 @@ void bindNetwork(py::module_& m) {
       .def("receive", &receiveMail, py::arg("timeout"))
       .def("meet", meet, Unlocked())
       .def("revoke", serviceCall(&LinkService::revoke), Unlocked())
+      .def("bind", bind, Unlocked())
       .def("declare_ended", serviceCall(&LinkService::declareEnded), Unlocked())
       .def("post", post, Unlocked())
       .def("seen_as", seen_as, Unlocked())

@@ -43,6 +43,8 @@ class Credentials(NamedTuple):
     serial: int
     name: str
     has_slot: bool = True
+    # Whether a key may use the invitation with that serial number, which is then bound to it.
+    admits: Callable[[int, bytes], bool] = lambda serial, key: True
 
 
 def is_inside_tolerant() -> bool:

@@ -160,7 +160,10 @@ class Registrar:
             raise Refused("too many new keys have come from your address; try again later")
         try:
             with owner.edit(self._job) as job:
-                serial = job.invite(name, 0, MINER).serial if serial is None else serial
+                if serial is None:
+                    serial = job.invite(name, 0, MINER).serial
+                else:  # the account moves to another machine
+                    job.release(serial, key)
                 job.entries[serial].key = key
         except (OSError, ValueError) as error:
             self._warn(f"an applicant is refused, because its account cannot be saved: {error}")

@@ -94,6 +94,7 @@ class Volunteer:
             record.invitation = self._retry(apply).text
         files.write(self._path, dataclasses.asdict(record))
         invited = invitation.parse(record.invitation)
+        self._home.use_applicant_key(invited.serial)
         self._say(f"this host is admitted as {plain(invited.name)}, and works in {self.folder}")
         self._fetch(self.folder, agreed, only_source=False)
         return invited

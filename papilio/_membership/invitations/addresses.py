@@ -3,6 +3,7 @@
 import ipaddress
 import re
 import socket
+from collections.abc import Sequence
 
 from papilio import _native
 
@@ -36,11 +37,23 @@ def resolve(address: str) -> list[str]:
     return list(dict.fromkeys(join(str(entry[4][0]), port) for entry in found))
 
 
+def _is_localhost(host: str) -> bool:
+    return host.lower().removesuffix(".") == "localhost"
+
+
+def loopback_host(listed: Sequence[str]) -> str:
+    """Returns the IP address of the first one if all are on loopback, and otherwise nothing."""
+    if not listed or any(scope(one) != LOOPBACK for one in listed):
+        return ""
+    host, _ = split(listed[0], 1)
+    return "127.0.0.1" if _is_localhost(host) else str(ipaddress.ip_address(host))
+
+
 def scope(address: str) -> int:
     """Returns from how far the address can be dialled. Names count as public."""
     host, _ = split(address, 1)
     try:
-        if host == "localhost" or ipaddress.ip_address(host).is_loopback:
+        if _is_localhost(host) or ipaddress.ip_address(host).is_loopback:
             return LOOPBACK
     except ValueError:
         return PUBLIC

@@ -13,9 +13,7 @@ from typing import Any
 from papilio import _environment
 
 FORMAT = 1
-FORMAT_WITH_ROLES = 2  # of an owner's file, once an invitation has a role
-FORMAT_WITHOUT_SLOTS = 3  # the same, once an invitation has no slot
-FORMAT_WITH_KEYS = 4  # the same, once an open job has admitted a volunteer
+OWNERS_FORMAT = 4  # format 2 has added roles, 3 invitations without slots, and 4 volunteers' keys
 
 
 def home() -> pathlib.Path:
@@ -75,7 +73,7 @@ def read(path: pathlib.Path) -> Any:
     if path.suffix == ".key" and is_shared(path):
         raise ValueError(f"other users have access to the key in {path}; run `chmod 600 {path}`")
     match stored:
-        case {"format": int(version)} if version > FORMAT_WITH_KEYS:
+        case {"format": int(version)} if version > OWNERS_FORMAT:
             raise ValueError(f"{path} has format {version}, which needs a newer Papilio")
         case {"checksum": checksum, "content": content} if checksum == _checksum(content):
             return content

@@ -1,4 +1,4 @@
-"""What a host stores about one job: its key, the members' addresses and the owner's decisions."""
+"""What a host stores about one job: keys, addresses, bindings and the owner's decisions."""
 
 import fcntl
 import os
@@ -6,7 +6,8 @@ import pathlib
 import secrets
 from collections.abc import Iterable
 
-from papilio._membership.invitations import decisions, files, revocations
+from papilio._membership.invitations import bindings, decisions, files, revocations
+from papilio._membership.invitations.bindings import Binding
 from papilio._membership.invitations.decisions import Decision
 from papilio._membership.invitations.invitation import Invitation, job_id
 
@@ -18,6 +19,7 @@ class JobFolder:
         self.path = files.home() / "jobs" / job_id(owner)
         self._members = self.path / "members.json"
         self._decisions = self.path / "decisions.json"
+        self._bindings = self.path / "bindings.json"
 
     def keep(self, invitation: Invitation) -> pathlib.Path:
         path = self.path / f"{invitation.serial}.invite"
@@ -31,6 +33,12 @@ class JobFolder:
     def applicant_seed(self) -> bytes:
         """The private key with which this host applies to an open job."""
         return self._seed(self.path / "applicant.key")
+
+    def use_applicant_key(self, serial: int) -> None:
+        """Makes it the member's key too, because the founder knows a volunteer by that one."""
+        seed = self.applicant_seed()
+        with files.locked(self.path):
+            files.write(self.path / f"member-{serial}.key", {"seed": seed.hex()})
 
     def _seed(self, path: pathlib.Path) -> bytes:
         with files.locked(self.path):
@@ -69,6 +77,25 @@ class JobFolder:
         with files.locked(self.path):
             merged = decisions.newest([*self.decisions(), *more])
             files.write(self._decisions, [one._asdict() for one in merged])
+
+    def bindings(self) -> dict[int, Binding]:
+        return {one.serial: one for one in bindings.parse(files.read(self._bindings) or [])}
+
+    def bindings_version(self) -> tuple[int, ...]:
+        """Changes whenever their file does."""
+        try:
+            status = self._bindings.stat()
+        except OSError:
+            return ()
+        return status.st_ino, status.st_mtime_ns, status.st_size
+
+    def add_bindings(self, more: Iterable[Binding]) -> dict[int, Binding]:
+        """Returns all that are stored now."""
+        with files.locked(self.path):
+            stored = self.bindings()
+            if (merged := bindings.merged(stored, more)) != stored:
+                files.write(self._bindings, sorted(merged.values()))
+        return merged
 
 
 class RankLock:

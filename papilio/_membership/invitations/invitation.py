@@ -3,8 +3,7 @@
 The text is Base32 between two marker lines. Only letters and digits count, so wrapping, quoting and
 Markdown do no harm. The bytes are the format (1), the owner's public key (32), the ticket's private
 key (32), the owner's signature of the terms (64), the terms as JSON, and a CRC-32 (4).
-The format is that of the ticket in the terms. Format 2 adds a role and a name to the ticket.
-Format 3 has a ticket of format 2 without slots, which earlier versions could not use.
+The ticket in the terms lacks a role and a name in format 1, and always has slots before format 3.
 """
 
 import base64
@@ -23,8 +22,7 @@ from papilio._backend.runtime import _secret
 from papilio._membership.invitations import addresses, revocations
 from papilio._version import INSTALL_NEWER
 
-FORMATS = (1, 2, 3)
-_WITHOUT_SLOTS = 3
+FORMAT = 3
 VALIDATOR, MINER = "validator", "miner"
 LONGEST_NAME = 64  # bytes
 FOUNDER = 0  # the serial number of the invitation that the owner uses
@@ -63,6 +61,12 @@ class Invitation:
         )
         return f"invitation {self.serial} to job {job_id(self.owner)}, {ranks}{role}"
 
+    def interface(self, announce: str) -> str:
+        """The loopback address on which a member listens, or "" if other hosts may call it."""
+        if announce:
+            return addresses.loopback_host(announce.split(","))
+        return "" if self.serial == FOUNDER else addresses.loopback_host(self.founder)
+
 
 def job_id(owner: bytes) -> str:
     return hashlib.sha256(owner).hexdigest()[:24]
@@ -75,7 +79,7 @@ def describe_ranks(ranks: range) -> str:
 
 
 def issue(
-    owner_seed: bytes, serial: int, ranks: range, terms: dict, miner: bool = False, name: str = ""
+    owner_seed: bytes, serial: int, ranks: range, terms: dict, miner: bool, name: str = ""
 ) -> Invitation:
     """``terms`` has the fields of Invitation from ``slots`` on."""
     native, seed = _native.keys(), secrets.token_bytes(32)
@@ -84,10 +88,7 @@ def issue(
     terms = terms | {"ticket": base64.b64encode(ticket).decode()}
     body = json.dumps(terms, separators=(",", ":")).encode()
     signature = native.sign(owner_seed, _PURPOSE + public + body)
-    version = ticket[0] if ranks else _WITHOUT_SLOTS
-    return parse(
-        _encode(_HEAD.pack(version, native.public_key(owner_seed), seed, signature) + body)
-    )
+    return parse(_encode(_HEAD.pack(FORMAT, native.public_key(owner_seed), seed, signature) + body))
 
 
 def read(path: str | os.PathLike) -> Invitation:
@@ -132,7 +133,7 @@ def _decode(text: str) -> bytes:
 def parse(text: str) -> Invitation:
     native, data = _native.keys(), _decode(text)
     version, owner, seed, signature = _HEAD.unpack_from(data)
-    if version not in FORMATS:
+    if not 1 <= version <= FORMAT:
         raise ValueError(f"the invitation has format {version}, which needs {INSTALL_NEWER}")
     body = data[_HEAD.size :]
     if not native.verify(owner, _PURPOSE + native.public_key(seed) + body, signature):

@@ -6,15 +6,33 @@ import os
 import pathlib
 import re
 import secrets
+import time
 from collections.abc import Iterator
 
 from papilio import _native
-from papilio._membership.invitations import addresses, decisions, files, invitation, revocations
+from papilio._membership.invitations import (
+    addresses,
+    bindings,
+    decisions,
+    files,
+    invitation,
+    revocations,
+)
 from papilio._membership.invitations.folder import JobFolder
-from papilio._membership.invitations.invitation import FOUNDER, LONGEST_NAME, MINER, Invitation
+from papilio._membership.invitations.invitation import (
+    FOUNDER,
+    LONGEST_NAME,
+    MINER,
+    VALIDATOR,
+    Invitation,
+)
 
 DEFAULT_JOB = "default"
 DEFAULT_SLOTS = 16
+ROLES = (
+    "A miner only contributes gradients, whereas a validator also averages them and serves the "
+    "state, so a single one can ruin the model"
+)
 _MOST_ADDRESSES = 8  # of other members in an invitation
 
 
@@ -24,7 +42,7 @@ class Entry:
     first: int
     count: int
     revoked: bool = False
-    role: str = ""  # without one, it is a validator whose name only the owner knows
+    role: str = ""  # the founder and old files have none: a validator with a private name
     key: str = ""  # with which a volunteer has applied to an open job
 
     @property
@@ -63,14 +81,16 @@ class Owner:
             )
         self.slots, self.allow_pickle, self.entries[FOUNDER].count = slots, allow_pickle, ranks
 
-    def invite(self, name: str, count: int, role: str = "") -> Invitation:
+    def invite(self, name: str, count: int, role: str) -> Invitation:
+        if role not in (VALIDATOR, MINER):
+            raise ValueError(f"the role {role!r} is unknown. {ROLES}")
         valid = [entry for entry in self.entries if not entry.revoked]
         if name.isdecimal() or not name.isprintable():
             raise ValueError(f"--name {name!r}: a name must be printable, and not a number")
         if name and any(entry.name == name for entry in valid):
             raise ValueError(f"{name!r} already has an invitation; revoke it, or use another name")
-        if role and len(name.encode()) > LONGEST_NAME:
-            raise ValueError(f"--name {name!r}: with --role, use at most {LONGEST_NAME} bytes")
+        if len(name.encode()) > LONGEST_NAME:
+            raise ValueError(f"--name {name!r}: use at most {LONGEST_NAME} bytes")
         if role == MINER and self.allow_pickle:
             raise ValueError(
                 "this job has --allow-pickle, which would let a miner run code on the validators; "
@@ -128,6 +148,20 @@ class Owner:
         self.decide(decisions.REVOCATION, serial)
         return serial
 
+    def release(self, serial: int, key: str = "") -> bindings.Binding:
+        """Hands an invitation to ``key``, or else to the next key that uses it.
+
+        The result is stored where the ranks of this host find it.
+        """
+        if self.entries[serial].revoked:
+            raise ValueError(f"invitation {serial} is revoked; write a new one instead")
+        folder = JobFolder(self.public_key)
+        one = bindings.released(
+            folder.bindings(), serial, bytes.fromhex(self.seed), time.time(), key
+        )
+        folder.add_bindings([one])
+        return one
+
     def decide(self, kind: str, serial: int) -> None:
         """Signs a decision, and stores it where the ranks of this host find it."""
         folder, member = JobFolder(self.public_key), f"invitation {serial}"
@@ -139,19 +173,6 @@ def path_of(job: str) -> pathlib.Path:
     if not re.fullmatch(r"\w[\w.-]{0,59}", job):
         raise ValueError(f"--job {job!r}: use up to 60 letters, digits, dots and hyphens")
     return files.home() / "owner" / f"{job}.key"
-
-
-def _stored_form(owner: Owner) -> tuple[dict, int]:
-    """Uses the oldest format that can hold it, so that earlier versions still read the file."""
-    omitted = {name for name in ("role", "key") if not any(vars(e)[name] for e in owner.entries)}
-    entries = [{k: v for k, v in vars(one).items() if k not in omitted} for one in owner.entries]
-    if "key" not in omitted:
-        version = files.FORMAT_WITH_KEYS
-    elif not all(entry.count for entry in owner.entries):
-        version = files.FORMAT_WITHOUT_SLOTS
-    else:
-        version = files.FORMAT if "role" in omitted else files.FORMAT_WITH_ROLES
-    return vars(owner) | {"entries": entries}, version
 
 
 @contextlib.contextmanager
@@ -170,6 +191,6 @@ def edit(job: str, create: bool = False) -> Iterator[Owner]:
                 "first" + (f", or choose one of these with --job: {others}" if others else "")
             )
         yield owner
-        changed, version = _stored_form(owner)
+        changed = vars(owner) | {"entries": [vars(one) for one in owner.entries]}
         if changed != stored:
-            files.write(path, changed, version)
+            files.write(path, changed, files.OWNERS_FORMAT)

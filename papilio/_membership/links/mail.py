@@ -41,6 +41,8 @@ class Mail:
 
     def __init__(self, network: Any) -> None:
         self.closed = False
+        # Takes the sender and the topic, before a handler gets the message. It must not wait.
+        self.admits: Callable[[str, str], bool] = lambda sender, topic: True
         self._network = network
         self._lock = threading.Lock()
         self._handlers: dict[str, Handler] = {}
@@ -160,6 +162,9 @@ class Mail:
         elif (handler := self._handlers.get(topic)) is None:
             if kind == _CALL:
                 self._post(sender, _UNSERVED, number, "", b"the member does not offer this service")
+        elif not self.admits(sender, topic):
+            if kind == _CALL:
+                self._post(sender, _REFUSAL, number, "", b"another key has used this invitation")
         elif not self._enqueue(topic, (sender, kind, number, handler, payload)) and kind == _CALL:
             self._post(sender, _REFUSAL, number, "", b"the member has too many open requests")
 

@@ -29,7 +29,7 @@ _SKETCHES = 128 << 10  # bytes in one message
 
 class Refusal(NamedTuple):
     why: str
-    kind: str  # "banned", "restarted" or ""
+    kind: str  # "banned", "restarted", "checked" or ""
 
 
 class _Upload(NamedTuple):
@@ -110,6 +110,10 @@ class Client:
         self._hello = messages.pack("hello", [messages.PROTOCOL, self._key, process])
         for connection in self.connections.copy():
             connection.close("this miner begins anew")
+
+    def only_check(self) -> None:
+        """Only asks whether it would be admitted, which does not bind the invitation."""
+        self._hello = messages.pack("hello", [messages.PROTOCOL, self._key, messages.CHECK])
 
     def tell(self, kind: str, value: Any = None, data: bytes = b"") -> None:
         """To both validators, without any guarantee."""

@@ -27,6 +27,11 @@ class Gate:
         self._described: tuple = ()
         self._description: dict = {}
 
+    def admits(self, serial: int, public_key: bytes) -> bool:
+        """Binds the invitation to that key, if it is the first."""
+        assert self._job.group.credentials is not None
+        return self._job.group.credentials.admits(serial, public_key)
+
     def refusal(self, key: int, serial: int, is_new: bool) -> dict | None:
         member, accounts = f"invitation {serial}", self._job.accounts
         if accounts and (why := accounts.convicted.get(member)):

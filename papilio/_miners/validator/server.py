@@ -25,6 +25,7 @@ _FIRST_PINGS = 4  # that follow each other at once
 class Gate(Protocol):
     """The server's thread calls it."""
 
+    def admits(self, serial: int, public_key: bytes) -> bool: ...
     def refusal(self, key: int, serial: int, is_new: bool) -> dict | None: ...
     def on_notice(self, session: Session, kind: str, data: bytes) -> None: ...
     def wake(self) -> None: ...
@@ -145,7 +146,15 @@ class Server:
             self._refuse(client, {"why": "it cannot store an update", "final": False})
 
     def _on_hello(
-        self, client: int, now: float, hello: tuple, serial: int, first: int, slots: int, name: str
+        self,
+        client: int,
+        now: float,
+        hello: tuple,
+        serial: int,
+        first: int,
+        slots: int,
+        name: str,
+        public_key: bytes,
     ) -> None:
         protocol, key, process = hello
         first, slots = (first, slots) if slots else (FIRST_KEY * serial, MOST_RANKS)
@@ -157,6 +166,10 @@ class Server:
             return self._refuse(client, {"why": "it is no member of the job now", "final": False})
         if refusal := self._gate.refusal(key, serial, is_new=True):
             return self._refuse(client, refusal)
+        if process == messages.CHECK:
+            return self._refuse(client, {"why": "", "final": True, "kind": messages.CHECKED})
+        if not self._gate.admits(serial, public_key):  # the engine explains it at the next call
+            return self._end(client)
         if self.sessions.has_other_program(key, process):
             return self._refuse(client, {"why": messages.IN_USE, "final": False})
         session = self.sessions.all[client] = Session(key, serial, name, process)

@@ -5,7 +5,7 @@ import json
 import pytest
 from volunteers import SCRIPT, Volunteers
 
-from papilio import pardon, revoke, scores
+from papilio import pardon, revoke, scores, unbind
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -23,6 +23,7 @@ def test_a_lying_miner_harms_nobody_and_stays_banned_until_its_pardon(
             liar = job.join(host, using=job.invitation(2))
             assert liar.ends() == 2 and "the validators have convicted it" in liar.text()
             assert "audits up to step" in liar.text() and "`papilio pardon ben`" in liar.text()
+            assert unbind.main(["ben"]) == 0
         honest.says("['invitation 2']")
         founder.says("is convicted")
         assert "rank 2 has NaN or Inf" in founder.text() and "is skipped" not in founder.text()

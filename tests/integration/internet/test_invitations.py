@@ -9,9 +9,9 @@ from paths import TESTS
 from volunteers import own_job
 
 from bench.bed.ports import reserved_port
-from papilio import _native, invite, revoke, run
+from papilio import _native, invite, revoke, run, unbind
 from papilio._internet.greeting import Greeting
-from papilio._membership.invitations import addresses, invitation, owner, revocations
+from papilio._membership.invitations import addresses, bindings, invitation, owner, revocations
 from papilio._membership.invitations.folder import JobFolder, RankLock
 from papilio.doctor.__main__ import main as doctor
 
@@ -36,6 +36,7 @@ def read(content):
 
 
 def invited(name, *flags):
+    flags = flags if {"--role", "--no-slot"} & set(flags) else (*flags, "--role", "validator")
     with open(f"{name}.invite", "w") as file, contextlib.redirect_stdout(file):
         assert invite.main(["--name", name, *flags]) == 0
     return invitation.read(f"{name}.invite")
@@ -76,19 +77,48 @@ def test_the_files_of_format_3_stay_readable_and_miners_need_no_slot(home):
     assert (cleo.owner, cleo.serial, len(cleo.ranks), cleo.miner) == (anna.owner, 3, 0, True)
 
 
-def test_the_owner_signs_the_role_and_only_a_role_needs_format_2(home):
+def test_the_owner_signs_the_role_and_writes_only_the_newest_formats(home):
     own_job()
     for name, flags, expected in [
-        ("anna", [], (1, False, "")),
-        ("ben", ["--role", "validator"], (2, False, "ben")),
-        ("cleo", ["--role", "miner"], (2, True, "cleo")),
+        ("", ["--role", "validator"], (3, False, "")),
+        ("ben", ["--role", "validator"], (3, False, "ben")),
+        ("cleo", ["--role", "miner"], (3, True, "cleo")),
     ]:
         one = invited(name, *flags)
         assert (invitation._decode(one.text)[0], one.miner, one.name) == expected
-        assert f'"format": {expected[0]}' in (home / "owner/default.key").read_text()
+        assert one.ticket[0] == 2 and '"format": 4' in (home / "owner/default.key").read_text()
     promoted = one.ticket.replace(b"\1\4\0cleo", b"\0\4\0cleo")
     with pytest.raises(ValueError, match="not signed"):
         _native.load().read_ticket(one.owner, promoted)
+
+
+def test_the_owner_must_choose_a_role(capsys):
+    job = own_job()
+    with pytest.raises(SystemExit, match="64"):
+        invite.main(["--name", "anna"])
+    out, error = capsys.readouterr()
+    assert not out and "--role miner" in error and "can ruin the model" in error
+    with pytest.raises(ValueError, match="can ruin the model"):
+        job.invite("anna", 1, "")
+    assert invited("anna").serial == 1
+
+
+def test_the_bindings_of_format_1_stay_readable(home):
+    shutil.copytree(RELEASED.with_name("bindings-1") / "state", home)
+    key = invitation.read(RELEASED.with_name("format-3") / "anna.invite").owner
+    stored = list(JobFolder(key).bindings().values())
+    assert [one.key[:2] for one in stored] == ["aa", "", "bb", "cc"]
+    assert bindings.believed({}, stored, key, 0, is_miner=False) == stored
+
+
+def test_the_owner_unbinds_while_the_job_is_stopped(capsys):
+    folder = JobFolder(own_job(reserved_port()).public_key)
+    folder.add_bindings([bindings.used({}, invited("anna").serial, "a" * 64, 1.0)])
+    assert unbind.main(["anna"]) == 1 and "no validator answered" in capsys.readouterr().err
+    assert not folder.bindings()[1].key
+    with owner.edit("default") as job:
+        job.revoke("anna")
+    assert unbind.main(["anna"]) == unbind.main(["0"]) == 69
 
 
 def test_miners_need_a_short_name_and_a_job_without_pickle():
@@ -143,12 +173,14 @@ def test_a_revocation_frees_the_slots_and_travels_in_later_invitations(which, tm
     assert invited("anna", "--ranks", "2").ranks == range(1, 3)
     assert (tmp_path / "anna.invite").stat().st_mode & 0o777 == 0o600
     assert invited("ben").ranks == range(3, 4)
-    assert invite.main([]) == 69 and "4 of its 4 slots" in capsys.readouterr().err
+    assert (
+        invite.main(["--role", "validator"]) == 69 and "4 of its 4 slots" in capsys.readouterr().err
+    )
     assert revoke.main([which]) == 1 and "no member answered" in capsys.readouterr().err
     cleo = invited("cleo")
     assert cleo.ranks == range(1, 2) and revocations.verify(cleo.owner, cleo.revoked) == [1]
     assert invite.main(["--list"]) == 0
-    assert capsys.readouterr().out.splitlines()[1].split() == ["1", "revoked", "anna"]
+    assert capsys.readouterr().out.splitlines()[1].split() == ["1", "revoked", "validator", "anna"]
     assert revoke.main(["0"]) == revoke.main([str(RELEASED / "ben.invite")]) == 69
 
 
@@ -169,7 +201,7 @@ def test_invitations_to_a_public_job_have_no_private_addresses():
 
 def test_a_missing_shared_or_damaged_key_is_refused(home, capsys):
     def refusal():
-        assert invite.main([]) == 69
+        assert invite.main(["--role", "validator"]) == 69
         return capsys.readouterr().err
 
     assert "papilio run --start" in refusal()
@@ -179,7 +211,7 @@ def test_a_missing_shared_or_damaged_key_is_refused(home, capsys):
     for changed, words in [
         (text[:50], "corrupted"),
         (text.replace('"slots": 4', '"slots": 5'), "corrupted"),
-        (text.replace('"format": 1', '"format": 5'), "newer Papilio"),
+        (text.replace('"format": 4', '"format": 5'), "newer Papilio"),
     ]:
         key.write_text(changed)
         assert words in refusal()
@@ -197,6 +229,7 @@ def test_a_missing_shared_or_damaged_key_is_refused(home, capsys):
         ("--start --slots 257", 64, "from 1 to 256"),
         ("--start --listen 0", 64, "must be a port"),
         ("--start --announce http://x", 64, "not an address"),
+        ("--start --announce localhost --announce example.org", 64, "same loopback address"),
         ("--start --job ../x", 69, "letters"),
         ("--start --slots 8", 69, "written for --slots 4"),
         ("--start --allow-pickle", 69, "without --allow-pickle"),

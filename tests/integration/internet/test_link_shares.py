@@ -17,7 +17,7 @@ SCRIPT = [str(pathlib.Path(__file__).with_name("shares_script.py"))]
 def plan_of_second_validator(bed, folder):
     with InvitedJob(bed, folder, SCRIPT, env={"PAPILIO_PATIENCE": 60}) as job:
         job.found("--slots", SLOTS, "--wait-for", 4)
-        for host, role in ((1, ""), (2, "miner"), (3, "miner")):
+        for host, role in ((1, "validator"), (2, "miner"), (3, "miner")):
             job.issue(host, f"host{host}", role=role)
         for host in (1, 2, 3):
             job.join(host)

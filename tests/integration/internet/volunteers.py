@@ -46,7 +46,7 @@ class Volunteers(InvitedJob):
         env = {"PAPILIO_PATIENCE": patience}
         super().__init__(bed, folder, script, script_flags=saved, env=env)
 
-    def admit(self, host, name, *flags, ranks=1, role="", **options):
+    def admit(self, host, name, *flags, ranks=1, role="validator", **options):
         """Invites the host, and lets it join."""
         self.issue(host, name, ranks, role)
         return self.join(host, *flags, **options)

@@ -16,6 +16,7 @@ from papilio import __version__, _native, admission
 from papilio._internet.open import channel, limits, reception, registrar
 from papilio._internet.open.caller import Caller, Unreachable
 from papilio._membership.invitations import decisions, owner
+from papilio._membership.invitations.folder import JobFolder
 
 
 @pytest.fixture
@@ -61,7 +62,9 @@ def test_only_a_proven_account_moves_to_another_key(job):
     for name, proof in (("anna", ""), ("cleo", "yes"), ("(founder)", "yes")):
         with refused("belongs to another key"):
             job.caller().apply(job.digest, name, proof)
-    assert job.caller().apply(job.digest, "anna", "yes").serial == 2
+    moved = Caller(job.code, seed := bytes(32)).apply(job.digest, "anna", "yes")
+    assert moved.serial == 2
+    assert JobFolder(moved.owner).bindings()[2].key == _native.keys().public_key(seed).hex()
     job.publish(observation(1, [score(2, "anna", convicted_at=3)]))
     with refused("convicted"):
         job.caller().apply(job.digest, "anna", "yes")

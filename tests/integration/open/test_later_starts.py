@@ -192,7 +192,9 @@ print(f"the weight is {layer.weight.item():.1f}")
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("kind, role", [("attach", ""), ("DiLoCo", ""), ("DiLoCo", "miner")])
+@pytest.mark.parametrize(
+    "kind, role", [("attach", "validator"), ("DiLoCo", "validator"), ("DiLoCo", "miner")]
+)
 def test_a_pool_takes_a_new_rate_and_serves_an_invited_member(tmp_path, kind, role):
     (script := tmp_path / "train.py").write_text(POOL)
     folders = {host: [tmp_path / f"saved{host}"] for host in (OWNER, ANNA)}

@@ -15,6 +15,7 @@ from papilio._backend.runtime._status import EXIT_CANNOT_START
 from papilio._internet.directory import CALL_TIMEOUT, wait_for
 from papilio._internet.visit import visit
 from papilio._membership.invitations import invitation
+from papilio._membership.invitations.folder import JobFolder
 from papilio.doctor.__main__ import main as doctor
 
 pytestmark = pytest.mark.timeout(600)
@@ -112,9 +113,13 @@ def test_a_volunteer_trains_and_must_agree_to_a_changed_job(tmp_path, capsys, mo
         monkeypatch.setenv("PAPILIO_HOME", str(tmp_path / "elsewhere"))
         monkeypatch.setenv("PAPILIO_INTERFACE", "127.0.0.1")
         (path,) = job.home(ANNA).glob("jobs/*/*.invite")
+        assert doctor(["--join", str(path)]) == 1
+        assert "bound to another machine" in capsys.readouterr().out
+        monkeypatch.setenv("PAPILIO_HOME", str(job.home(ANNA)))
         assert doctor(["--join", str(path)]) == 0
         assert "accepts this miner" in capsys.readouterr().out
-        with visit(invitation.read(path)) as directory:
+        invited = invitation.read(path)
+        with visit(invited, seed=JobFolder(invited.owner).applicant_seed()) as directory:
             assert wait_for(directory.has_dialled_all, CALL_TIMEOUT) and not directory.ranks()
             assert "only be the client" in str(directory.dialer.outcomes())
 

@@ -96,7 +96,7 @@ class Pool(InvitedJob):
         self.owner = Machine(self, OWNER, "owner", self.create(SLOTS, allow_pickle), self.settings)
         self.machines = [self.owner]
 
-    def machine(self, name, role="", slots=1, **settings):
+    def machine(self, name, role="validator", slots=1, **settings):
         """Invites a further machine."""
         host = len(self.machines)
         invited = self.issue(host, name, slots, role)

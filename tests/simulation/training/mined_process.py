@@ -61,7 +61,7 @@ class Process(virtual_time.Host):
         world = self.world
         credentials, link = fake_links.invite(self.member, bool(self.miner))
         self.credentials = credentials._replace(has_slot=self.has_slot)
-        self.ticket = (self.member, self.rank, int(self.has_slot), credentials.name)
+        self.ticket = (self.member, self.rank, int(self.has_slot), credentials.name, link["key"])
         self.latency = self.miner and self.miner.latency
         self.invitation = types.SimpleNamespace(
             **credentials._asdict(),

@@ -245,6 +245,21 @@ TEST(Links, RefusalsGiveTheirReason) {
   EXPECT_EQ(server.seen.downs.size(), 1u);
 }
 
+TEST(Links, ABoundInvitationServesOneKeyUntilItsRelease) {
+  const tls::Identity first = invitation(2);
+  Volunteer server(1), anna(2, [&](Config& config) { config.identity = first; });
+  Volunteer copy(3, [](Config& config) { config.identity = invitation(2); });
+  Volunteer moved(4, [](Config& config) { config.identity = invitation(2); });
+  copy.dial(server);
+  server.service().bind({{2, tls::publicKey(first.seed)}});
+  ASSERT_TRUE(pump({&copy, &server}, [&] { return !copy.seen.downs.empty(); }));
+  EXPECT_THAT(copy.dial(server).why, HasSubstr("bound to another machine"));
+  EXPECT_THAT(server.dial(copy).why, HasSubstr("no longer invited"));
+  EXPECT_EQ(anna.dial(server).record, server.record());
+  server.service().bind({{2, std::nullopt}});
+  EXPECT_EQ(moved.dial(server).record, server.record());
+}
+
 TEST(Links, AMemberCannotUseAnotherOnesRecord) {
   const auto by_secret = [](Config& config) {
     config.identity.reset();

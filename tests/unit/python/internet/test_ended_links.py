@@ -48,8 +48,9 @@ def test_a_member_cannot_shed_its_identity_by_ending_many_links(group, listed):
 def test_the_directory_drops_a_peer_whose_end_it_has_missed(group, listed):
     directory = Directory.__new__(Directory)
     directory.network, directory._peers, directory._ended = group.network(), {}, {"anna"}
+    directory._admitted = {"anna"}
     directory._refresh()
     assert list(directory._peers) == list(directory._ended) == ["anna"]
     listed.clear()
     directory._refresh()
-    assert not directory._peers and not directory._ended
+    assert not directory._peers and not directory._ended and not directory._admitted
