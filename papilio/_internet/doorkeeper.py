@@ -26,7 +26,7 @@ class Doorkeeper:
             network.bind({invitation.serial: self._key})
         version = self._folder.bindings_version()
         self._adopt(list(self._folder.bindings().values()))
-        self._stored = version, self.table
+        self._stored: tuple[tuple[int, ...], bindings.Table] = version, self.table
 
     def admits(self, serial: int, key: bytes) -> bool:
         """Call it before a peer gets or gives any data. A validator binds a free invitation."""

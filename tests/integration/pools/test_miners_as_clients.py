@@ -3,9 +3,11 @@
 import pytest
 import tiers
 from cluster import wait_until
-from pools import Pool
+from pools import Machine, Pool
 
 from papilio import top
+from papilio._backend.runtime._status import EXIT_REFUSED
+from papilio.doctor.__main__ import main as doctor
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -79,3 +81,19 @@ def test_a_miner_with_another_script_is_refused(tmp_path, odd):
         assert anna.ends() and not anna.reports("batch")
         owner.wait(lambda: f"rank {anna.key} cannot take part" in owner.said, "the report")
         pool.finish(owner)
+
+
+@pytest.mark.nightly
+def test_the_invitation_of_a_miner_without_a_slot_is_bound_by_its_run(tmp_path, capsys):
+    with Pool(tmp_path, diloco=True, seconds=0.004) as pool:
+        owner, anna = pool.owner.start(), pool.machine("anna", "miner", slots=0)
+        copy = Machine(pool, 2, "copy", anna.invited, anna.settings)
+        owner.trains()
+        with pool.at_home(copy.host):
+            assert doctor(["--join", str(pool.invitation(anna.host))]) == 0
+        assert "accepts this miner" in capsys.readouterr().out
+        counts_again(anna.start(), owner)
+        anna.leave()
+        assert copy.start().ends() == EXIT_REFUSED and "bound to another machine" in copy.said
+        counts_again(anna.start(), owner)
+        pool.finish(owner, anna)
