@@ -46,13 +46,6 @@ endef
 help:
 	@:$(info $(HELP))
 
-.DEFAULT:
-	@python3 tools/suites.py replaced $@
-
-# An old command line would otherwise run without its flags.
-$(foreach name,$(filter %_ARGS FUZZ_SECONDS WHEEL_PYTHON,$(.VARIABLES)),\
-  $(if $(filter command line,$(origin $(name))),$(error $(name) is replaced by ARGS)))
-
 setup:
 	@tools/setup.sh
 

@@ -179,19 +179,6 @@ MEASUREMENTS = {
 }
 # fmt: on
 KINDS = {"suite": SUITES, "measure": MEASUREMENTS}
-REMOVED = {
-    "help-all": "`make help`, `make suite` and `make measure`",
-    "bench-perf": "`make bench` and `make measure NAME=bench-micro`",
-}
-
-
-def explain_replacement(target: str) -> int:
-    replacements = {name: f"`make {kind} NAME={name}`" for kind in KINDS for name in KINDS[kind]}
-    if replacement := (replacements | REMOVED).get(target):
-        print(f"make: `{target}` is replaced by {replacement}", file=sys.stderr)
-    else:
-        print(f"make: there is no target `{target}`; `make help` lists them", file=sys.stderr)
-    return 2
 
 
 def run(chosen: Entry, arguments: list[str]) -> int:
@@ -210,8 +197,6 @@ def run(chosen: Entry, arguments: list[str]) -> int:
 
 
 def main(kind: str, name: str = "", *arguments: str) -> int:
-    if kind == "replaced":
-        return explain_replacement(name)
     entries = KINDS[kind]
     if name in entries:
         return run(entries[name], list(arguments))

@@ -1,10 +1,8 @@
 """The make targets that the workflows, the manual and the messages name exist."""
 
 import re
-import subprocess
 
 import paths
-import pytest
 import suites
 
 NAMED = re.compile(r"(?:`|^\s*|sudo |\$ )make (?:-s )?([a-z][a-z-]+)(?: NAME=([a-z-]+))?", re.M)
@@ -26,15 +24,15 @@ def test_the_nightly_workflow_runs_the_nightly_tier_and_known_suites():
     assert [call for call in called if not exists(*call)] == []
 
 
-def test_no_text_names_a_replaced_target():
+def test_no_text_names_a_suite_wrongly():
     import check_layout
 
-    replaced = {*suites.SUITES, *suites.MEASUREMENTS, *suites.REMOVED}
+    names = {*suites.SUITES, *suites.MEASUREMENTS}
     wrong = [
         f"{path}: {match[0].strip()}"
         for path in check_layout.files(paths.ROOT)
         for match in NAMED.finditer((paths.ROOT / path).read_text(errors="replace"))
-        if match[1] in replaced or (match[2] and not exists(*match.groups()))
+        if match[1] in names or (match[2] and not exists(*match.groups()))
     ]
     assert wrong == []
 
@@ -45,17 +43,3 @@ def test_the_suites_name_files_that_exist():
     files = re.findall(r"(?<![\w/])(?:tools|tests|bench)/[\w/.*-]+", commands)
     assert [name for name in files if not list(paths.ROOT.glob(name))] == []
     assert {entry.target for entry in entries} <= targets()
-
-
-@pytest.mark.parametrize(
-    ("words", "advice"),
-    [
-        (["chaos"], "`make suite NAME=chaos`"),
-        (["diloco-worth"], "`make measure NAME=diloco-worth`"),
-        (["bench", "BENCH_ARGS=-n"], "BENCH_ARGS is replaced by ARGS"),
-    ],
-)
-def test_a_replaced_command_names_its_successor(words, advice):
-    done = subprocess.run(["make", *words], cwd=paths.ROOT, capture_output=True, text=True)
-    assert done.returncode == 2
-    assert advice in done.stderr
