@@ -99,31 +99,6 @@ def _sweep(results: Results) -> list[str]:
     return [_table(["Setting", "Steps that counted per member", "Held-out loss", "Cost"], rows)]
 
 
-def _finetune(results: Results) -> list[str]:
-    head = [
-        "Members",
-        "Flags",
-        "Counted in each round",
-        "Samples",
-        "Sent per round",
-        "Held-out loss",
-    ]
-    rows = [
-        [
-            str(members),
-            flags and f"`{flags}`",
-            ", ".join(map(str, result["counted"])),
-            str(result["samples"]),
-            f"{result['mb']:.0f} MB in {result['transfer']:.0f} s" if members > 1 else "",
-            f"{result['loss']:.3f}",
-        ]
-        for name, (members, flags) in runs.FINETUNINGS.items()
-        if (result := results.get(f"finetune-{name}"))
-    ]
-    before = results["finetune-alone"]["before"]
-    return [_table(head, rows), f"Before the training, the held-out loss was {before:.3f}."]
-
-
 def _soak(results: Results) -> list[str]:
     rows = [[each.name, each.value] for each in verdict.judge(results["soak"])]
     image = _image(plots.soak(results["soak"]), "soak", "Members, returns and loss over time")
@@ -135,7 +110,6 @@ _SECTIONS = {
     "sparse": (_sparse, [trial.name for trial in worth_runs.sparse_trials("llama")]),
     "links": (_links, list(runs.TABLE)),
     "sweep": (_sweep, list(runs.SWEEP)),
-    "finetune": (_finetune, ["finetune-alone", "finetune-three"]),
     "soak": (_soak, ["soak"]),
 }
 

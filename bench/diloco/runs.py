@@ -85,13 +85,6 @@ RACE = {
     }.items()
 }
 RACE["papilio"] = RACE["papilio"]._replace(options={"every": INT4_EVERY})
-FINETUNINGS = {  # The number of members, and the flags of examples/finetune_diloco.py.
-    "alone": (1, ""),
-    "three": (3, ""),
-    "int8": (3, "--codec int8"),
-    "plain": (3, "--outer-momentum 0"),
-    "momentum": (3, "--outer-lr 0.7 --outer-momentum 0.9"),
-}
 
 
 def keep(name: str, result: Result) -> None:

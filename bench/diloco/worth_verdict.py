@@ -11,7 +11,6 @@ from bench.diloco.worth_runs import DOUBLINGS, SEEDS, SIZES, SPARSE_SIZES, Trial
 from papilio._diloco.rules import noise
 
 Results = Mapping[str, runs.Result]
-FINETUNED_LOSS = 3.917
 
 
 class Row(NamedTuple):
@@ -19,7 +18,6 @@ class Row(NamedTuple):
     values: Sequence[Sequence[float]]  # one list of the seeds' values for each figure
     targets: Sequence[float] = ()
     at_most: bool = False
-    digits: int = 2
 
     @property
     def met(self) -> list[bool]:
@@ -27,8 +25,8 @@ class Row(NamedTuple):
         return [mean <= target if self.at_most else mean >= target for mean, target in pairs]
 
     def _text(self, seeds: Sequence[float]) -> str:
-        spread = f" ± {(max(seeds) - min(seeds)) / 2:.{self.digits}f}"
-        return f"{statistics.mean(seeds):.{self.digits}f}{spread * (max(seeds) > min(seeds))}"
+        spread = f" ± {(max(seeds) - min(seeds)) / 2:.2f}"
+        return f"{statistics.mean(seeds):.2f}{spread * (max(seeds) > min(seeds))}"
 
     @property
     def cells(self) -> list[str]:
@@ -117,8 +115,4 @@ def _time_ratio(race: runs.Result) -> float:
 def judge(results: Results) -> list[Row]:
     ratios = [_time_ratio(results[f"race-seed{seed}"]) for seed in SEEDS]
     name = f"Time to a loss of {runs.RACE_LOSS} at 10 Mbit/s, relative to torchft"
-    rows = [*pools("llama", results), Row(name, [ratios], [0.55], True)]
-    if three := results.get("finetune-three"):
-        name = "Held-out loss of the fine-tuned distilgpt2"
-        rows.append(Row(name, [[three["loss"]]], [FINETUNED_LOSS], True, 3))
-    return rows
+    return [*pools("llama", results), Row(name, [ratios], [0.55], True)]

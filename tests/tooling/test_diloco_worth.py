@@ -40,10 +40,10 @@ def test_the_first_crossing_gives_the_time():
     assert worth_runs.seconds_to(1.5, seconds, losses) == math.inf
 
 
-def results(default=(2.5, 4), option=(4, 6), churn=0.95, papilio=25, rival=50, tuned=3.9):
+def results(default=(2.5, 4), option=(4, 6), churn=0.95, papilio=25, rival=50):
     """Of pools whose members counted with only 90 % of their steps."""
     worths = {"default": default, "orthogonalize": option, "churn": [churn * n for n in default]}
-    made = {"finetune-three": {"loss": tuned}}
+    made = {}
     for trial in worth_runs.trials("llama"):
         steps = STEPS * (trial.length if trial.method == "alone" else 0.9)
         machines = worths.get(trial.method, (1, 1))[trial.members == 8]
@@ -71,7 +71,6 @@ def test_worth_uses_the_steps_that_counted_and_the_machine_with_the_same_seed():
         ({"papilio": 28}, ("torchft", [False])),
         ({"papilio": math.inf}, ("torchft", [False])),
         ({"papilio": 40, "rival": math.inf}, ("torchft", [False])),
-        ({"tuned": 3.94}, ("fine-tuned", [False])),
     ],
 )
 def test_a_miss_shows_in_its_row_only(change, missed):
