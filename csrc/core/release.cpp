@@ -10,8 +10,6 @@ namespace papilio {
 namespace {
 
 constexpr std::string_view kProduct = "papilio ";
-// Several incompatible commits have this number, so it does not identify a build.
-constexpr ReleaseNumber kUntaggedRelease{0, 1, 0};
 
 bool takePrefix(std::string_view& text, std::string_view prefix) {
   if (!text.starts_with(prefix)) return false;
@@ -49,7 +47,7 @@ std::string adviseJobVersion(std::string_view job, std::string_view own) {
   std::string advice = "install the job's version";
   const auto wanted = releaseIn(job);
   if (!wanted) return advice;
-  const bool is_ambiguous = wanted == kUntaggedRelease || wanted == releaseIn(own);
+  const bool is_ambiguous = wanted == releaseIn(own);
   return advice + ", " + describe(*wanted) + (is_ambiguous ? ", from the same commit" : "");
 }
 

@@ -124,7 +124,6 @@ void Machine::onFastPathDone(Time now, Seq seq, const RoundShape& shape,
   newest_ = std::max(newest_, seq);
   core_.pass(now, seq, shape);
   ++counters_.rounds_complete;
-  ++counters_.rounds_on_fast_path;
   if (posted.size() != config_.size) return;
   std::array<Time, kMaxRanks> came;
   for (std::uint32_t r = 0; r < config_.size; ++r) {

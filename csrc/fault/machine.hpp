@@ -62,7 +62,6 @@ inline ChunkIndex slotOf(const DataHeader& header) {
 // Monotonic counters; why messages were dropped and how rounds ended.
 struct MachineCounters {
   std::uint64_t rounds_complete = 0, rounds_degraded = 0, rounds_local = 0, rounds_failed = 0;
-  std::uint64_t rounds_on_fast_path = 0;  // of the complete ones
   std::uint64_t dropped_stale = 0, dropped_duplicate = 0;
   std::uint64_t dropped_malformed = 0, dropped_corrupt = 0, dropped_unexpected = 0;
   std::uint64_t left_behind = 0;   // ranks without which the others went on because they were slow

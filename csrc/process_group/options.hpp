@@ -33,8 +33,7 @@ struct Settings {
 
   // Whether the program has asked for a host backend by its name.
   bool namesHostBackend() const {
-    return !host_backend.empty() && host_backend != "auto" && host_backend != "off" &&
-           host_backend != "papilio";
+    return !host_backend.empty() && host_backend != "auto" && host_backend != "off";
   }
 };
 

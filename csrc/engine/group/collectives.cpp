@@ -196,7 +196,6 @@ void Collectives::addStats(StatsMap& stats) const {
   const fault::MachineCounters& c = machine.counters();
   const std::initializer_list<std::pair<const char*, std::uint64_t>> counts{
       {"rounds.complete", c.rounds_complete},
-      {"huddles", c.rounds_on_fast_path},
       {"rounds.degraded", c.rounds_degraded},
       {"rounds.local", c.rounds_local},
       {"rounds.failed", c.rounds_failed},
@@ -221,7 +220,6 @@ void Collectives::addStats(StatsMap& stats) const {
       {"evicted", group_.evicted ? 1U : 0U},
   };
   for (const auto& [name, count] : counts) stats[name] = static_cast<double>(count);
-  stats["arrival_budget_seconds"] = toSeconds(group_.config.options.patience);
   payloads_.addStats(stats);
   sender_.addStats(stats);
 }

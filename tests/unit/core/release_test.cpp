@@ -34,8 +34,6 @@ TEST(Release, RanksThatStartTogetherAreBothToldTheNewerVersion) {
 }
 
 TEST(Release, ANumberThatSeveralBuildsShareNeedsTheCommit) {
-  EXPECT_EQ(adviseJobVersion("papilio 0.1.0", "papilio 0.2.0 (protocol 27)"),
-            "install the job's version, papilio 0.1.0, from the same commit");
   EXPECT_EQ(adviseJobVersion("papilio 0.2.0 (protocol 28)", "papilio 0.2.0 (protocol 27)"),
             "install the job's version, papilio 0.2.0, from the same commit");
   EXPECT_EQ(adviseCommonVersion("papilio 0.2.0 (protocol 28)", "papilio 0.2.0 (protocol 27)"),

@@ -28,6 +28,7 @@ struct Member {
   // Of its round. They outlive the engine, which may still be about to wake the waiting thread.
   std::atomic<bool> ended{false};
   bool complete = false;
+  bool took_fast_path = false;  // in any round
 };
 
 std::vector<Member> team(fault::Mode mode, bool near) {
@@ -69,11 +70,13 @@ bool average(Member& member, std::vector<float>& data, bool awaited) {
   engine::Attempt sum{request.shape, reinterpret_cast<std::byte*>(data.data())};
   const bool first = static_cast<int>(data[0]) % 2 == 0;  // some ranks of each round
   if (awaited && first) member.group->attempt(sum);
+  member.took_fast_path |= sum.done.has_value();
   if (sum.done) return true;
   if (sum.turn) request.attempt = &sum;
   member.ended = false;
   member.group->submit(std::move(request), std::nullopt, [&member](const engine::Completion& done) {
     member.complete = !done.error && done.report.outcome == fault::Outcome::complete;
+    member.took_fast_path |= done.report.algorithm == Algorithm::fast_path;
     member.ended = true;
     member.ended.notify_all();
   });
@@ -132,7 +135,7 @@ void expectNoAllocation(fault::Mode mode, bool near = false) {
                           << *std::min_element(windows.begin(), windows.end());
     }
   }
-  EXPECT_EQ(members[0].group->stats().at("huddles") > 0, near);
+  EXPECT_EQ(members[0].took_fast_path, near);
   for (Member& member : members) member.group->leave();
   for (Member& member : members) member.engine->shutdown();
 }
