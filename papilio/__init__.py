@@ -63,7 +63,7 @@ from papilio._errors import (
 )
 from papilio._internet import member as _member
 from papilio._job import attachment as _attachment
-from papilio._job.attachment import Attachment, rejoin, step_boundary
+from papilio._job.attachment import Attachment
 from papilio._job.replicas import restart as _restart
 from papilio._ledger.tally import Score
 from papilio._log import logger as _logger
@@ -113,11 +113,9 @@ __all__ = [
     "options",
     "peers",
     "prometheus",
-    "rejoin",
     "report",
     "reports",
     "stats",
-    "step_boundary",
     "strict",
     "tolerant",
     "unban",

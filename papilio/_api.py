@@ -84,8 +84,6 @@ def unban(rank: int, group=None) -> None:
 def _counted(group: Group) -> dict:
     """Of the group and of its process; what both count is one number."""
     out = dict(group.stats())
-    if group.option("hierarchy") == "host":  # released programs read these names
-        out |= {f"host.{name}": value for name, value in out.items()}
     for name, value in group.engine_stats().items():
         out[name] = out.get(name, 0) + value
     if goodput := group.find(Goodput):
@@ -96,14 +94,12 @@ def _counted(group: Group) -> dict:
 def stats(group=None) -> dict:
     """Returns counters and gauges as nested dicts, as in ``stats()["rounds"]["complete"]``.
 
-    ``papilio.prometheus()`` exports the same value as ``papilio_rounds_complete``. With
-    ``hierarchy="host"``, the group's counters are repeated under ``host.``.
+    ``papilio.prometheus()`` exports the same value as ``papilio_rounds_complete``.
 
     These counters cover the group:
 
     - ``rounds.complete``, ``.degraded``, ``.local``, ``.failed``: Rounds, by outcome.
-    - ``huddles``: Rounds completed on the shared-memory fast path.
-    - ``huddles_broken_off``: Rounds that left the fast path partway through the tensor.
+    - ``huddles_broken_off``: Rounds that left the shared-memory fast path partway through the tensor.
     - ``stalls``: Waits that made no progress for one ``patience``.
     - ``strikes``: Evictions of slow ranks.
     - ``bans``: Manual bans and bans for a model mismatch.
@@ -162,7 +158,6 @@ def stats(group=None) -> dict:
       operations and sends.
     - ``rounds_held``, ``retained_bytes``: Rounds and result bytes retained for recovery.
     - ``residual_bytes``: Memory used for the error feedback of ``int8``, ``int4`` and ``int2``.
-    - ``arrival_budget_seconds``: The value of ``patience``.
     - ``staging.bytes_in_use``, ``.bytes_held``: The process's used and resident staging memory.
     - ``queue.bytes_in_flight``: Bytes in the process's unfinished sends.
     - ``groups``: The number of groups in the process.

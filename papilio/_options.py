@@ -18,7 +18,6 @@ _OTHER_VARIABLES = {
     "PAPILIO_LOG",
     "PAPILIO_EVENTS_FILE",
     "PAPILIO_RDMA",
-    "PAPILIO_CUDA",  # it has no effect any more
     "PAPILIO_GPU_ROUTE",
     "PAPILIO_GPU_TRIAL",
     "PAPILIO_REJOIN",
@@ -45,7 +44,7 @@ _OTHER_VARIABLES = {
 }
 _LOG_LEVELS = ("debug", "info", "warn", "error", "off")
 # All but the first select host staging.
-UNNAMED_HOST_BACKENDS = ("auto", "off", "papilio", "")
+UNNAMED_HOST_BACKENDS = ("auto", "off", "")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -83,7 +82,7 @@ _RULES = {
     "transport": _Rule(choices=("auto", "ucx", "shm", "tls")),
     "encryption": _Rule(choices=("auto", "on", "off")),
     "gpu_direct": _Rule(choices=("off", "auto", "on")),
-    "hierarchy": _Rule(choices=("auto", "off", "host")),
+    "hierarchy": _Rule(choices=("auto", "off")),
     "gpu_timeout": _Rule(low=0.1, high=1e7),
     "report_history": _Rule(low=1, high=1_000_000),
 }
@@ -113,7 +112,7 @@ class Options:
     transport: typing.Literal["auto", "ucx", "shm", "tls"] | None = None
     gpu_direct: typing.Literal["off", "auto", "on"] | None = None
     interface: str | None = None
-    hierarchy: typing.Literal["auto", "off", "host"] | None = None
+    hierarchy: typing.Literal["auto", "off"] | None = None
     host_backend: str | None = None
     report_history: int | None = None
     listen: str | None = None
@@ -131,10 +130,14 @@ class Options:
             if value is None:
                 value, origin = _from_environment(field.name)
             filled[field.name] = _checked(field.name, value, origin)
+        if filled["host_backend"].lower() == "papilio":  # torch knows it, so it would be nested
+            raise ValueError(
+                "papilio: host_backend='papilio' is not allowed; use 'auto', 'nccl' or 'off'"
+            )
         if filled["host_backend"] not in UNNAMED_HOST_BACKENDS and filled["hierarchy"] == "off":
             raise ValueError(
-                f"papilio: Options.host_backend={filled['host_backend']!r} needs hierarchy='host'"
-                " or 'auto', but it is 'off'"
+                f"papilio: Options.host_backend={filled['host_backend']!r} needs hierarchy='auto',"
+                " but it is 'off'"
             )
         if filled["transport"] == "tls" and filled["encryption"] == "off":
             raise ValueError("papilio: transport='tls' contradicts encryption='off'; unset one")

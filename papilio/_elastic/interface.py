@@ -54,7 +54,7 @@ def attach(
         optimizer: an optimizer, or a list of them; the last one's step ends a training step.
         others: generators, and objects with ``state_dict()`` and ``load_state_dict()``.
         group: the process group (None: the default one).
-        hook: False if you call ``step_boundary()`` yourself, once per step on every rank.
+        hook: False if you call ``job.step_boundary()`` yourself, once per step on every rank.
         wait: seconds that a restarted rank waits to be let in while the members make no progress.
         local: like ``others``, but each rank keeps its own state of these.
         checkpoint: a folder for checkpoints. The job resumes from the newest one there.

@@ -262,23 +262,6 @@ def require_attachable(process_group: Any) -> None:
         )
 
 
-def _attachment(group) -> Attachment:
-    attachment = Group.of(group).find(Attachment)
-    if attachment is None:
-        raise ValueError("papilio: call papilio.attach(model, optimizer) first")
-    return attachment
-
-
-def step_boundary(group=None) -> int:
-    """Calls ``Attachment.step_boundary()`` on the group's job, and returns the step."""
-    return _attachment(group).step_boundary()
-
-
-def rejoin(group=None) -> int:
-    """Calls ``Attachment.rejoin()`` on the group's job, and returns the step."""
-    return _attachment(group).rejoin()
-
-
 def stop() -> None:
     """At the interpreter's exit."""
     failed = hasattr(sys, "last_value")  # the exception that ended the script

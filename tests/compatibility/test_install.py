@@ -12,7 +12,7 @@ import pytest
 import torch
 from test_packaging import FIND, output
 
-from papilio import _built, _native, _options
+from papilio import _built, _native
 
 # Stands in for CMake.
 CMAKE = """
@@ -65,13 +65,9 @@ def test_the_user_sees_progress_and_needs_no_nvcc(tmp_path):
     program(tmp_path / "cmake", CMAKE)
     install = (sys.executable, "-c", INSTALLER, sys.executable, "-c", BUILD, tmp_path)
     environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "CUDACXX": "/missing/nvcc"}
-    text = output(*install, PAPILIO_CUDA="1", **environment)
+    text = output(*install, **environment)
     assert "finished build step 7 of 9" in text and "torch 2.99.0 is newer" in text
     assert (tmp_path / "papilio/_C.so").exists()
-
-
-def test_the_variable_of_the_nvcc_build_is_still_known():
-    assert _options.nearest_known("PAPILIO_CUDA") is None
 
 
 def test_the_stub_declares_exactly_the_private_members_of_the_backend():

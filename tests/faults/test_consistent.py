@@ -254,7 +254,7 @@ def test_who_is_out_says_so_and_nobody_waits_for_its_messages():
 
 IN_THE_NEXT_VIEW = """
 while papilio.last_report().view < 2:
-    papilio.step_boundary()
+    torch.job.step_boundary()
     dist.barrier()
 parts = torch.empty(n, 200_000)
 dist.all_gather_into_tensor(parts.view(-1), torch.full((200_000,), float(rank)))
@@ -267,7 +267,7 @@ def test_a_slot_without_a_process_gets_the_whole_part_of_the_next_rank():
     with Cluster(4, substitute="warn") as ranks:
         ranks.run(
             "model = torch.nn.Linear(1, 1)\n"
-            "papilio.attach(model, torch.optim.SGD(model.parameters()), hook=False)\n"
+            "torch.job = papilio.attach(model, torch.optim.SGD(model.parameters()), hook=False)\n"
             "dist.barrier()"
         )
         ranks[1].kill()

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 _GAUGES = re.compile(
     r"(?:staging\..*|queue\..*|groups|views?|view_change_under_way|.*_open|rounds_held"
-    r"|evicted|goodput\.share|retained_bytes|residual_bytes|arrival_budget_seconds)"
+    r"|evicted|goodput\.share|retained_bytes|residual_bytes)"
 )
 
 

@@ -115,7 +115,7 @@ class Streamed:
     def _state(self) -> dict[str, Any] | None:
         try:
             state = copy.deepcopy(self._holder.state_dict() if self._holder else None)
-        except Exception:  # a released program may never have called it
+        except (AttributeError, NotImplementedError, TypeError):  # it has no usable state_dict()
             self._holder = None
             return None
         return {"state": state, "random": rng.global_state(device=False)}

@@ -234,9 +234,9 @@ def test_a_late_rank_is_evicted_without_the_relay_that_waits_for_it(net):
 
 
 def test_all_ranks_must_ask_for_the_same(net):
-    with Hosts(net, "host", init=False) as ranks:
+    with Hosts(net, init=False) as ranks:
         for rank in ranks:
-            hierarchy = "off" if rank.rank == 3 else "host"
+            hierarchy = "off" if rank.rank == 3 else "auto"
             rank.send("init", options={"hierarchy": hierarchy})
         for rank in ranks:
             answer = rank.receive()

@@ -33,10 +33,10 @@ def test_reports_name_the_algorithm(mode, names):
         assert ranks.run("dist.barrier(); result = papilio.last_report().algorithm") == [""] * 2
 
 
-def test_host_backend_papilio_reduces_in_host_memory():
+def test_host_backend_off_reduces_in_host_memory():
     begin = """
 import device_under_test as dev
-options = papilio.Options(hierarchy="host", host_backend="papilio")
+options = papilio.Options(host_backend="off")
 dist.init_process_group(f"cpu:papilio,{dev.NAME}:papilio", pg_options=options)
 """
     source = """

@@ -11,16 +11,15 @@ from tiers import cases
 from timing import pause
 
 TOOLS = """
-def fast_rounds():
-    return papilio.stats()["huddles"]
+def was_fast(group=None):
+    return papilio.last_report(group).algorithm in ("fast_path", "pairwise")
 
 def on_fast_path(call):
     '''What it returns, when it has taken the fast path: on a busy machine not every one does.'''
     for _ in range(1000):
         dist.barrier()
-        before = fast_rounds()
         out = call()
-        if fast_rounds() > before:
+        if was_fast():
             return out
     raise AssertionError("no call took the fast path")
 """
@@ -93,7 +92,6 @@ def test_ranks_that_wait_meet_ranks_that_do_not():
     source = """
 import random
 chance, wrong, open_ = random.Random(rank), 0, []
-before = fast_rounds()
 for k in range(1000):
     tensor = torch.full((1 + k % 50,), float(k + rank))
     work = dist.all_reduce(tensor, async_op=chance.random() < 0.1)
@@ -103,9 +101,9 @@ for k in range(1000):
         if work is not None:
             work.wait()
         wrong += int((tensor != expected).sum())
-result = [wrong, fast_rounds() - before]
+result = [wrong, sum(one.algorithm == "fast_path" for one in papilio.reports(last=1000))]
 """
-    with Cluster(3) as ranks:
+    with Cluster(3, report_history=1000) as ranks:
         (wrong, short), *others = ranks.run(WARM + source, timeout=200)
     assert wrong == 0 and 0 < short <= 1000
     assert others == [[wrong, short]] * 2
@@ -159,7 +157,7 @@ def test_ordinary_rounds_know_of_them(barriers):
     source = f"""
 large = torch.ones(1 << 19, dtype=torch.float64)  # no pairwise exchange
 dist.all_reduce(large)
-on_fast_path(dist.barrier)
+on_fast_path(lambda: dist.all_reduce(torch.ones(1)))
 kept = papilio.stats()["retained_bytes"]
 for _ in range({barriers}):
     dist.barrier()
@@ -184,11 +182,12 @@ def test_none_while_a_rank_is_banned():
         ranks.run(WARM + "result = None")
         ranks.run("papilio.ban(2); result = None", ranks=[0, 1])
         source = """
-before, degraded = fast_rounds(), 0
+fast = degraded = 0
 for _ in range(30):
     dist.all_reduce(torch.ones(100))
     degraded += papilio.last_report().outcome == "degraded"
-result = [fast_rounds() - before, degraded]
+    fast += was_fast()
+result = [fast, degraded]
 """
         assert ranks.run(TOOLS + source) == [[0, 30]] * 3
         ranks.run("papilio.unban(2); result = None", ranks=[0, 1])
@@ -200,7 +199,7 @@ result = [fast_rounds() - before, degraded]
 STORM = """
 import hashlib
 digest, wrong, tensor = hashlib.sha1(), 0, torch.empty(20_000, dtype=torch.float64)
-before, k = fast_rounds(), 0
+fast = k = 0
 while k == 0 or tensor[-1] > 0:
     k += 1
     tensor.fill_(k * 2.0**rank)[-1] = k % 16 != 0 or not os.path.exists(END)
@@ -210,7 +209,8 @@ while k == 0 or tensor[-1] > 0:
     first = tensor[0].item()
     wrong += first != k * sum(2.0**r for r in chunk.contributors) / len(chunk.contributors)
     digest.update(repr((first, tensor[-2].item())).encode())
-result = [wrong, digest.hexdigest(), k, fast_rounds() - before]
+    fast += was_fast()
+result = [wrong, digest.hexdigest(), k, fast]
 """
 
 
@@ -251,11 +251,12 @@ def test_their_memory_costs_no_descriptor_and_goes_with_its_group():
         source = """
 import builtins
 builtins.second = second = dist.new_group()
-while papilio.stats(second)["huddles"] == 0:
-    dist.barrier(second)
+dist.all_reduce(torch.ones(1), group=second)
+while not was_fast(second):
+    dist.all_reduce(torch.ones(1), group=second)
 result = None
 """
-        ranks.run(source)
+        ranks.run(TOOLS + source)
         assert _files_and_mappings(ranks[0]) == (files, mappings + 1)
         ranks.run("dist.destroy_process_group(second); result = None")
         wait_until(lambda: _files_and_mappings(ranks[0]) == (files, mappings), what="its end")

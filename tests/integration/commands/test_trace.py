@@ -22,7 +22,7 @@ def replay(path, *flags) -> str:
 
 @pytest.mark.quick
 @pytest.mark.timeout(120)
-@pytest.mark.parametrize("hierarchy", ["off", "host"])
+@pytest.mark.parametrize("hierarchy", ["off", "auto"])
 def test_traces_around_a_kill_are_answered_alike(tmp_path, hierarchy):
     environment = {"PAPILIO_TRACE": str(tmp_path / "trace.%r")}
     others = [0, 1, 3]

@@ -34,7 +34,7 @@ BAD = [
     ("integrity", "none", "'payload'"),
     ("transport", "carrier pigeon", "'auto'"),
     ("gpu_direct", "yes", "'auto'"),
-    ("hierarchy", "rack", "'host'"),
+    ("hierarchy", "host", "'auto', 'off'"),
     ("interface", 7, "string"),
     ("report_history", 0, "1"),
 ]
@@ -75,9 +75,7 @@ def test_every_field_has_its_variable(field, monkeypatch):
     default = _options._DEFAULTS[field]
     other = {"mode": "strict", "fallback": "zero", "nonfinite": "drop"}
     other |= {"integrity": "header", "transport": "ucx", "quorum": "live", "codec": "int8"}
-    other |= {"hierarchy": "host", "gpu_direct": "off", "substitute": "raise", "encryption": "on"}
-    if field == "host_backend":  # means nothing without
-        monkeypatch.setenv("PAPILIO_HIERARCHY", "host")
+    other |= {"hierarchy": "off", "gpu_direct": "off", "substitute": "raise", "encryption": "on"}
     value = other.get(field, "text" if isinstance(default, str) else 2)
     monkeypatch.setenv(f"PAPILIO_{field.upper()}", str(value))
     assert getattr(papilio.Options().validate(), field) == type(default)(value)
@@ -213,7 +211,8 @@ def test_a_group_reports_every_option():
     ("options", "named"),
     [
         ({"host_backend": "ncll"}, "not a backend that torch.distributed knows"),
-        ({"hierarchy": "off", "host_backend": "nccl"}, "needs hierarchy='host'"),
+        ({"hierarchy": "off", "host_backend": "nccl"}, "needs hierarchy='auto'"),
+        ({"host_backend": "papilio"}, "use 'auto', 'nccl' or 'off'"),
     ],
 )
 def test_an_impossible_host_backend_is_refused(options, named):

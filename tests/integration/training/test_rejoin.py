@@ -207,7 +207,7 @@ SAVING = """
 from timing import pause
 while papilio.last_report().view < 2:
     pause(0 if rank == 1 else 6, why="stands for saving a checkpoint")
-    papilio.step_boundary()
+    torch.job.step_boundary()
     dist.barrier()
 result = [sorted(papilio.last_report().chunks[0].contributors), torch.job.states_received]
 """
@@ -220,7 +220,7 @@ def test_who_comes_to_a_view_long_before_all_others_does_not_give_them_up():
             "torch.manual_seed(0)\n"
             "model = torch.nn.Linear(1, 1)\n"
             "torch.job = papilio.attach(model, torch.optim.SGD(model.parameters()), hook=False)\n"
-            "papilio.step_boundary()\n"
+            "torch.job.step_boundary()\n"
             "dist.barrier()"
         )
         ranks[3].kill()
@@ -296,8 +296,6 @@ with pytest.raises(ValueError, match="sharded tensors"):
     papilio.attach(model, optimizer)
 whole = torch.nn.Linear(8, 8)
 optimizer = torch.optim.SGD(whole.parameters(), lr=1.0)
-with pytest.raises(ValueError, match="call papilio.attach"):
-    papilio.step_boundary()
 papilio.attach(whole, optimizer)
 with pytest.raises(ValueError, match="attached already"):
     papilio.attach(whole, optimizer)
