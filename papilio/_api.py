@@ -99,7 +99,7 @@ def stats(group=None) -> dict:
     These counters cover the group:
 
     - ``rounds.complete``, ``.degraded``, ``.local``, ``.failed``: Rounds, by outcome.
-    - ``huddles_broken_off``: Rounds that left the shared-memory fast path partway through the tensor.
+    - ``huddles_broken_off``: Rounds that left the shared-memory fast path within a tensor.
     - ``stalls``: Waits that made no progress for one ``patience``.
     - ``strikes``: Evictions of slow ranks.
     - ``bans``: Manual bans and bans for a model mismatch.

@@ -18,6 +18,7 @@ import sys
 import textwrap
 import time
 
+from papilio import _proc
 from papilio._backend.monitoring import _snapshot
 from papilio._backend.runtime._status import exit_statuses
 from papilio._diloco.rules import noise
@@ -63,11 +64,10 @@ def find(job: str | None = None) -> list:
     """(job, rank, pid, socket name) of every process of this user, whether or not it answers."""
     pattern = re.compile(rf"@({re.escape(_snapshot.PREFIX)}{os.getuid()}:(.*):(\d+):(\d+))$")
     found = set()
-    with open("/proc/net/unix", encoding="utf-8", errors="replace") as file:
-        for line in file:
-            match = pattern.search(line.rstrip("\n"))
-            if match and job in (None, match[2]):
-                found.add((match[2], int(match[3]), int(match[4]), match[1]))
+    for line in _proc.unix_sockets():
+        match = pattern.search(line)
+        if match and job in (None, match[2]):
+            found.add((match[2], int(match[3]), int(match[4]), match[1]))
     return sorted(found)
 
 
@@ -107,12 +107,8 @@ def look(job: str | None = None) -> list:
 
 
 def _kernel_state(pid: int) -> str:
-    try:
-        with open(f"/proc/{pid}/stat", errors="replace") as file:
-            letter = file.read().rpartition(")")[2].split()[0]
-    except OSError:
-        return "gone"
-    return _STATES.get(letter, "silent")
+    letter = _proc.state(pid)
+    return _STATES.get(letter, "silent") if letter else "gone"
 
 
 def _is_alone(group: dict) -> bool:

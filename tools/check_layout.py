@@ -87,8 +87,8 @@ IMPURE_WORDS = re.compile(
 # Each part of the Python package may import only those before it; see docs/architecture.md. Every
 # folder has an entry, which stands for its own modules and not for its subfolders.
 LAYERS = [
-    "_C", "_keys", "_built", "_environment", "_errors", "_log", "_reports", "_palette", "_native",
-    "_version", "_options", "_torch_compat", "_fsdp_compat",
+    "_C", "_keys", "_built", "_environment", "_errors", "_log", "_reports", "_palette", "_proc",
+    "_native", "_version", "_options", "_torch_compat", "_fsdp_compat",
     "_backend", "_backend.group", "_backend.runtime", "_backend.saving",
     "_backend.runtime._launched", "_backend.monitoring",
     "_state",

@@ -1,11 +1,11 @@
 """Asks the kernel whether a process works."""
 
 import contextlib
-import os
-import pathlib
 import socket
 import struct
 from collections.abc import Iterator
+
+from papilio import _proc
 
 _LEAST_LOAD = 0.03  # of one processor
 _LEAST_BYTES = 1 << 16  # per second
@@ -15,50 +15,14 @@ _SOCK_DIAG, _BY_FAMILY, _DUMP, _ESTABLISHED, _INFO = 4, 20, 0x301, 1 << 1, 2
 _INODE_AT, _ATTRIBUTES_AT, _BYTES_AT = 84, 88, 124
 
 
-def _read(path: str) -> str:
-    with contextlib.suppress(OSError):
-        return pathlib.Path("/proc", path).read_text(errors="replace")
-    return ""
-
-
-def _status(task: str) -> list[str]:
-    return _read(f"{task}/stat").rpartition(")")[2].split()
-
-
-def _seconds(task: str) -> float:
-    return sum(map(int, _status(task)[11:15])) / os.sysconf("SC_CLK_TCK")
-
-
-def is_stopped(pid: int) -> bool:
-    return _status(str(pid))[:1] == ["T"]
-
-
-def is_in_session(pid: int, leader: int) -> bool:
-    return _status(str(pid))[3:4] == [str(leader)]
-
-
-def _family(pid: int) -> Iterator[int]:
-    """The process and its descendants. Each thread has its own list of children."""
-    yield pid
-    with contextlib.suppress(OSError):
-        for thread in os.listdir(f"/proc/{pid}/task"):
-            for child in _read(f"{pid}/task/{thread}/children").split():
-                yield from _family(int(child))
-
-
 def _work_of(pid: int) -> float:
     """It grows by more than 1 per second while the process computes, reads or writes."""
-    seconds = _seconds(f"{pid}/task/{pid}") + _OTHER_THREADS * _seconds(str(pid))
-    moved = sum(map(int, _read(f"{pid}/io").split()[1:4:2]))
-    return seconds / _LEAST_LOAD + moved / _LEAST_BYTES
+    seconds = _proc.processor_seconds(pid, pid) + _OTHER_THREADS * _proc.processor_seconds(pid)
+    return seconds / _LEAST_LOAD + _proc.bytes_moved(pid) / _LEAST_BYTES
 
 
 def _sockets_of(pid: int) -> Iterator[int]:
-    with contextlib.suppress(OSError), os.scandir(f"/proc/{pid}/fd") as descriptors:
-        for descriptor in descriptors:
-            with contextlib.suppress(OSError):
-                if (target := os.readlink(descriptor)).startswith("socket:["):
-                    yield int(target[8:-1])
+    return (int(name[8:-1]) for name in _proc.open_files(pid) if name.startswith("socket:["))
 
 
 def _connections(family: int) -> Iterator[bytes]:
@@ -103,7 +67,7 @@ class Meter:
     def has_worked(self, elapsed: float) -> bool:
         """Since the previous call. Each connection counts alone, because the backend's heartbeats
         to many ranks would add up."""
-        family = list(_family(self._pid))
+        family = list(_proc.family(self._pid))
         work, self._work = self._work, sum(map(_work_of, family))
         if abs(self._work - work) > elapsed:
             return True

@@ -6,9 +6,10 @@ import os
 import signal
 import subprocess
 
+from papilio import _proc
 from papilio._backend.runtime._heartbeat import DUMP_SIGNAL, FATAL_DUMP_SIGNAL, Record
 from papilio._backend.runtime._notes import Note
-from papilio._launch import activity, clock, signals
+from papilio._launch import activity, clock
 from papilio._launch.hang_rules import Others, Sample, Watch
 from papilio._launch.output import Pipe, say
 
@@ -43,7 +44,7 @@ class Child:
     def _beating_pid(self) -> int | None:
         """The script may be a wrapper that trains in a process of its own."""
         pid = self.record.pid
-        return pid if activity.is_in_session(pid, self.process.pid) else None
+        return pid if _proc.is_in_session(pid, self.process.pid) else None
 
     def signal(self, number: int) -> None:
         """To the rank and to the processes it started (they share its process group)."""
@@ -52,7 +53,7 @@ class Child:
 
     @property
     def handles_sigterm(self) -> bool:
-        return signals.is_handled(self.process.pid, signal.SIGTERM)
+        return _proc.handles(self.process.pid, signal.SIGTERM)
 
     def ask_to_end(self, number: int) -> None:
         """A rank that finishes its step after SIGTERM still needs the workers of its loader."""
@@ -71,7 +72,7 @@ class Child:
     def dump_stacks(self, number: int = DUMP_SIGNAL) -> bool:
         """Returns whether the process will write them to its stderr."""
         pid = self._beating_pid
-        if pid is None or self._is_hung or not signals.is_handled(pid, number):
+        if pid is None or self._is_hung or not _proc.handles(pid, number):
             return False
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.kill(pid, number)
@@ -121,6 +122,6 @@ class Child:
             record.timeout,
             record.collectives,
             record.is_in_collective,
-            activity.is_stopped(pid or self.process.pid),
+            _proc.state(pid or self.process.pid) == "T",
             has_worked,
         )

@@ -13,7 +13,7 @@ import subprocess
 import time
 from collections.abc import Sequence
 
-from papilio import _native
+from papilio import _native, _proc
 from papilio._backend.runtime import _launched, _step_table
 from papilio._backend.runtime._heartbeat import Record
 from papilio._backend.runtime._notes import Inbox
@@ -122,7 +122,7 @@ class Processes(contextlib.ExitStack):
             os.ftruncate(descriptor, ctypes.sizeof(Record))
             record = Record.of(descriptor)
             record.generation = generation
-            path = f"/proc/{os.getpid()}/fd/{descriptor}"
+            path = _proc.path_of(descriptor)
             variables = variables | self.inbox.variables_for(rank, path)
             # A spare has started without the earlier code.
             process = None if earlier_code else self.spares.take(variables, arguments)

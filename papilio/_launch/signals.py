@@ -2,8 +2,6 @@
 
 import contextlib
 import os
-import pathlib
-import re
 import signal
 import time
 from collections.abc import Iterator
@@ -18,15 +16,6 @@ _REPEAT_OF_CTRL_C = 0.25
 def for_ranks(stop: int) -> int:
     """Scripts save their work on SIGTERM, and few of them handle SIGHUP or SIGQUIT."""
     return signal.SIGTERM if stop in _HANGUPS else stop
-
-
-def is_handled(pid: int, number: int) -> bool:
-    """Whether that process has installed a handler for the signal."""
-    with contextlib.suppress(OSError):
-        status = pathlib.Path(f"/proc/{pid}/status").read_text(errors="replace")
-        if mask := re.search(r"^SigCgt:\s*(\w+)", status, re.MULTILINE):
-            return bool(int(mask[1], 16) >> (number - 1) & 1)
-    return False
 
 
 @contextlib.contextmanager

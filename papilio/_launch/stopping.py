@@ -3,6 +3,7 @@
 import math
 import signal
 
+from papilio import _proc
 from papilio._launch import clock, signals
 from papilio._launch.arguments import GRACE, GRACE_TO_SAVE
 from papilio._launch.output import say
@@ -74,7 +75,7 @@ class Stopping:
         while notices:
             number = notices.pop(0)
             running = self._processes.running()
-            handlers = [child for child in running if signals.is_handled(child.process.pid, number)]
+            handlers = [child for child in running if _proc.handles(child.process.pid, number)]
             for child in handlers:
                 child.process.send_signal(number)
             say(

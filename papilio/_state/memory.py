@@ -1,72 +1,13 @@
-"""How much host memory this process may still use, and large buffers in it."""
+"""Large buffers in host memory."""
 
 import contextlib
-import math
 import mmap
-import pathlib
-import re
 import weakref
-from collections.abc import Iterator
 
 import torch
 
 _PORTABLE = 1  # cudaHostRegisterPortable
 _WIPE_ON_FORK = 18  # MADV_WIPEONFORK
-# By controller: the files with the limits and the usage, and the prefix of the statistics.
-_CGROUP_FILES = {
-    "": (("memory.max", "memory.high"), "memory.current", ""),
-    "memory": (("memory.limit_in_bytes",), "memory.usage_in_bytes", "total_"),
-}
-
-
-def _sum_of(pattern: str, path: pathlib.Path) -> int:
-    return sum(map(int, re.findall(rf"^{pattern}:? +(\d+)", path.read_text(), re.MULTILINE)))
-
-
-def _cgroups(root: pathlib.Path) -> Iterator[tuple[int, int]]:
-    """Yields each limit with the bytes that are left of it.
-
-    SLURM limits an ancestor of the process's cgroup, and a container sees its own as root.
-    """
-    for line in (root / "proc/self/cgroup").read_text().splitlines():
-        _, controller, name = line.split(":", 2)
-        if controller not in _CGROUP_FILES:
-            continue
-        limits, usage, prefix = _CGROUP_FILES[controller]
-        own = pathlib.PurePath(name.lstrip("/"))
-        for cgroup in (own, *own.parents):
-            folder = root / "sys/fs/cgroup" / controller / cgroup
-            for limit in limits:
-                with contextlib.suppress(OSError, ValueError):  # no limit is written as "max"
-                    most = int((folder / limit).read_text())
-                    left = most - int((folder / usage).read_text())
-                    with contextlib.suppress(OSError):  # the kernel can drop the cached files
-                        left += _sum_of(f"{prefix}(?:in)?active_file", folder / "memory.stat")
-                    yield most, left
-
-
-def unused(root: pathlib.Path = pathlib.Path("/")) -> int:
-    """The bytes that are left without swapping, or 0 if the host does not tell."""
-    left = 0
-    with contextlib.suppress(OSError):
-        left = 1024 * _sum_of("MemAvailable", root / "proc/meminfo")
-        left = min([left, *(rest for _, rest in _cgroups(root))])
-    return max(0, left)
-
-
-def with_swap(root: pathlib.Path = pathlib.Path("/")) -> tuple[float, float]:
-    """The bytes that this process could still get, and those of its whole host or container.
-
-    They are infinite if the host does not tell.
-    """
-    try:
-        meminfo = root / "proc/meminfo"
-        swap = 1024 * _sum_of("SwapFree", meminfo)
-        total = 1024 * _sum_of("(?:Mem|Swap)Total", meminfo)
-        limits = [limit + swap for limit, _ in _cgroups(root)]
-    except OSError:
-        return math.inf, math.inf
-    return unused(root) + swap or math.inf, min([total or math.inf, *limits])
 
 
 def host_buffer(size: int, gpu: torch.device | None) -> torch.Tensor:

@@ -7,6 +7,8 @@ import platform
 import subprocess
 import time
 
+from papilio import _proc
+
 _ENV_PREFIXES = ("UCX_", "GLOO_", "PAPILIO_", "NCCL_", "OMP_", "TORCH_DISTRIBUTED_", "KMP_")
 _SECRETS = ("SECRET", "TOKEN", "KEY", "PASSWORD")
 
@@ -43,14 +45,7 @@ def _commit() -> dict:
 
 
 def _cpu_model() -> str:
-    try:
-        with open("/proc/cpuinfo") as file:
-            for line in file:
-                if line.startswith("model name"):
-                    return line.split(":", 1)[1].strip()
-    except OSError:
-        pass
-    return platform.machine()
+    return _proc.cpu_model() or platform.machine()
 
 
 def _governor() -> str:

@@ -10,6 +10,7 @@ import signal
 import statistics
 import time
 
+from papilio import _proc
 from papilio.bench import stats
 from papilio.bench.channel import Closed
 from papilio.bench.injection import Fault
@@ -38,9 +39,8 @@ def _stands_still(pid: int) -> bool:
     """SIGSTOP has worked: state T in /proc, looked for during a second."""
     end = time.monotonic() + 1
     while time.monotonic() < end:
-        with open(f"/proc/{pid}/stat") as file:
-            if file.read().rpartition(")")[2].split()[0] == "T":
-                return True
+        if _proc.state(pid) == "T":
+            return True
         time.sleep(0.001)
     return False
 

@@ -16,6 +16,8 @@ import shutil
 import subprocess
 from multiprocessing.process import BaseProcess
 
+from papilio import _proc
+
 _CLONE_NEWNS = 0x00020000
 _CLONE_NEWPID = 0x20000000
 _CLONE_NEWNET = 0x40000000
@@ -71,7 +73,7 @@ def enter(host: str) -> None:
 def _remove_strays() -> None:
     for name in os.listdir("/run/netns") if os.path.isdir("/run/netns") else ():
         match = re.fullmatch(_PREFIX + r"(\d+)-\w+", name)
-        if match and not os.path.exists(f"/proc/{match[1]}"):
+        if match and not _proc.exists(int(match[1])):
             with contextlib.suppress(OSError):
                 run("ip", "netns", "delete", name)
 

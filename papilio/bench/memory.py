@@ -9,6 +9,8 @@ whoever let it grow: a backend may let go of it when it idles, while the other o
 import dataclasses
 import os
 
+from papilio import _proc
+
 
 @dataclasses.dataclass
 class Growth:
@@ -19,17 +21,9 @@ class Growth:
     peak: int = 0  # since then, at the worst moment
 
 
-_WANTED = {b"VmRSS:": "RSS", b"VmHWM:": "HWM", b"RssShmem:": "shared"}
-
-
 def _fields() -> dict:
-    found = {}
-    with open("/proc/self/status", "rb") as file:
-        for line in file:
-            words = line.split()
-            if words[0] in _WANTED:
-                found[_WANTED[words[0]]] = int(words[1]) * 1024
-    return found
+    sizes = _proc.own_memory()
+    return {"RSS": sizes["VmRSS"], "HWM": sizes["VmHWM"], "shared": sizes["RssShmem"]}
 
 
 class Meter:

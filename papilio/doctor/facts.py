@@ -15,7 +15,7 @@ import shutil
 import socket
 import struct
 
-from papilio import _native
+from papilio import _native, _proc
 
 _SIOCGIFADDR = 0x8915
 DESCRIPTORS = 32  # of a process with a group, at most …
@@ -154,7 +154,7 @@ def limits() -> list:
         )
     try:
         os.close(_native.keys().memfd_create("papilio-doctor"))
-        free = min(_available_memory(), _shared_limit())
+        free = _proc.unused_memory()
         text = f"shared memory (memfd): {free / (1 << 30):.1f} GiB free"
         out.append(
             _ok("limits", text)
@@ -170,19 +170,6 @@ def limits() -> list:
             )
         )
     return out
-
-
-def _available_memory() -> int:
-    for line in _read("/proc/meminfo").splitlines():
-        if line.startswith("MemAvailable:"):
-            return int(line.split()[1]) * 1024
-    return 0
-
-
-def _shared_limit() -> int:
-    """What the control group leaves, if it has a limit."""
-    most, used = _read("/sys/fs/cgroup/memory.max"), _read("/sys/fs/cgroup/memory.current")
-    return int(most) - int(used) if most.isdigit() and used.isdigit() else 1 << 62
 
 
 def _address(interface: str) -> str:

@@ -7,15 +7,12 @@ import subprocess
 import sys
 import time
 
+from papilio import _proc
 from papilio._backend.runtime import _local_job
 
 _LIMIT = 60.0  # seconds for one lane: importing torch is most of it
 _SIZES = {"4 KiB": 1 << 10, "4 MiB": 1 << 20}  # float32 elements
 _CALLS = 21
-
-
-def _descriptors() -> int:
-    return len(os.listdir("/proc/self/fd"))
 
 
 def rank_main() -> None:
@@ -25,7 +22,7 @@ def rank_main() -> None:
 
     import papilio
 
-    before = _descriptors()
+    before = _proc.descriptor_count()
     dist.init_process_group("papilio")
     rank, n = dist.get_rank(), dist.get_world_size()
     times, wrong = {}, 0
@@ -46,7 +43,7 @@ def rank_main() -> None:
         "rtt": peer.rtt,
         "times": times,
         "wrong": wrong,
-        "descriptors": _descriptors() - before,
+        "descriptors": _proc.descriptor_count() - before,
         "complete": papilio.stats()["rounds"]["complete"],
     }
     dist.barrier()  # nobody leaves before both have looked

@@ -20,7 +20,7 @@ from collections.abc import Sequence
 
 import torch
 
-from papilio import _environment, _native
+from papilio import _environment, _native, _proc
 from papilio._backend.runtime import _kernels
 
 _LIMIT = 180.0  # seconds; the child has to import torch
@@ -93,9 +93,7 @@ def _record_of(index: int, forced: bool) -> pathlib.Path | None:
     facts += sorted(
         f"{name}={value}" for name, value in os.environ.items() if name.startswith(_SETTINGS)
     )
-    for name in ("/proc/sys/kernel/random/boot_id", "/proc/driver/nvidia/version"):
-        with contextlib.suppress(OSError):
-            facts.append(pathlib.Path(name).read_text())
+    facts += [_proc.boot_id(), _proc.nvidia_driver()]
     digest = hashlib.sha256(json.dumps(facts).encode()).hexdigest()
     return pathlib.Path(folder, f"gpu-direct-{digest[:32]}")
 

@@ -14,6 +14,7 @@ import mmap
 import os
 import signal
 
+from papilio import _proc
 from papilio._backend.runtime import _notes, _progress, _supervisor
 
 DUMP_SIGNAL = signal.SIGRTMIN + 9  # scripts and schedulers use SIGUSR1 and SIGUSR2
@@ -54,7 +55,7 @@ def start() -> Record | None:
     shared = record()
     if shared is None or shared.pid == os.getpid():
         return shared
-    if shared.pid and os.path.exists(f"/proc/{shared.pid}"):
+    if shared.pid and _proc.exists(shared.pid):
         return None
 
     def beat() -> None:

@@ -10,7 +10,7 @@ steps to end after it has left its group.
 import mmap
 import os
 
-from papilio import _native
+from papilio import _native, _proc
 from papilio._backend.runtime._job_size import MAX_RANKS
 
 VARIABLE = "PAPILIO_STEPS"
@@ -24,7 +24,7 @@ class StepTable:
     """Each cell has one writer while the ranks run, except those of ``missed()``."""
 
     def __init__(self, descriptor: int) -> None:
-        self.path = f"/proc/{os.getpid()}/fd/{descriptor}"
+        self.path = _proc.path_of(descriptor)
         self._descriptor = descriptor
         self._cells = memoryview(mmap.mmap(descriptor, _BYTES)).cast("q")
 

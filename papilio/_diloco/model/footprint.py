@@ -3,10 +3,11 @@
 import os
 from typing import NamedTuple
 
+from papilio import _proc
 from papilio._diloco.model.coding import Coding
 from papilio._diloco.model.replica import OuterReplica
 from papilio._diloco.records import Momentum, Rule
-from papilio._state import dtensors, memory
+from papilio._state import dtensors
 
 
 class Footprint(NamedTuple):
@@ -39,7 +40,7 @@ def _gb(nbytes: float) -> str:
 def require_room(needed: Footprint, rank: int) -> None:
     """Raises MemoryError. The other ranks of this host may have taken their memory already."""
     ranks = int(os.environ.get("LOCAL_WORLD_SIZE") or 1)
-    free, total = memory.with_swap()
+    free, total = _proc.memory_with_swap()
     of_host = needed.shared + ranks * needed.private
     if needed.private > free:
         problem = f"it needs at least {_gb(needed.private)} of host memory"

@@ -8,7 +8,7 @@ import weakref
 
 import torch
 
-from papilio import _native
+from papilio import _native, _proc
 from papilio._backend.runtime._host_backend import meeting_folder
 from papilio._state.checksum import checksum
 from papilio._state.memory import pinned_buffer
@@ -48,15 +48,15 @@ class _Publication:
         _native.keys().seal(self.descriptor)
 
     def publish(self, link: str) -> None:
-        target, temporary = f"/proc/{os.getpid()}/fd/{self.descriptor}", f"{link}-{os.getpid()}"
+        target, temporary = _proc.path_of(self.descriptor), f"{link}-{os.getpid()}"
         os.symlink(target, temporary)
         os.replace(temporary, link)
-        weakref.finalize(self, self._retract, link, target)
+        weakref.finalize(self, self._retract, link, self.descriptor)
 
     @staticmethod
-    def _retract(link: str, target: str) -> None:
+    def _retract(link: str, descriptor: int) -> None:
         with contextlib.suppress(OSError):
-            if os.readlink(link) == target and target.startswith(f"/proc/{os.getpid()}/"):
+            if os.readlink(link) == _proc.path_of(descriptor):  # not in a forked process
                 os.unlink(link)
 
 

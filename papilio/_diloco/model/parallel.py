@@ -3,12 +3,13 @@
 import collections
 import contextlib
 import os
-import pathlib
 import queue
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from typing import TypeVar
+
+from papilio import _proc
 
 _MOST_THREADS = 8  # more of them would only wait for the memory
 _LEAST_ITEMS = 16  # for each thread
@@ -20,10 +21,7 @@ _Result = TypeVar("_Result")
 
 def free_cores() -> int:
     """Counts the calling thread's core as free, and leaves one for the training."""
-    running = 1
-    with contextlib.suppress(OSError, ValueError, IndexError):
-        running = int(pathlib.Path("/proc/loadavg").read_text().split()[3].partition("/")[0])
-    idle = (os.cpu_count() or 1) - running + 1
+    idle = (os.cpu_count() or 1) - _proc.running_threads() + 1
     return min(idle, len(os.sched_getaffinity(0))) - 1
 
 

@@ -16,6 +16,8 @@ import uuid
 import zlib
 from collections.abc import Callable, Iterator
 
+from papilio import _proc
+
 _PARTIAL = ".papilio-partial-"
 _WRITER = ".writer-"
 _QUIET = 1800.0  # seconds without a change, after which a writer on another host counts as gone
@@ -43,22 +45,19 @@ def flush(path: pathlib.Path) -> None:
 @functools.cache
 def host_id() -> int:
     """It is equal for the processes that share a kernel, and thus its memory."""
-    with contextlib.suppress(OSError):
-        return zlib.crc32(pathlib.Path("/proc/sys/kernel/random/boot_id").read_bytes())
-    return zlib.crc32(os.uname().nodename.encode())
+    return zlib.crc32((_proc.boot_id() or os.uname().nodename).encode())
 
 
 def _neighbours() -> str:
     """Begins the file names of those writers whose process ids are valid here."""
-    return f"{_WRITER}{host_id():08x}-{os.stat('/proc/self/ns/pid').st_ino}-"
+    return f"{_WRITER}{host_id():08x}-{_proc.pid_namespace()}-"
 
 
 def _may_live(writer: str) -> bool:
     if not writer.startswith(_neighbours()):
         return True
-    with contextlib.suppress(OSError):  # a process that nobody has reaped has no command line
-        return bool(pathlib.Path("/proc", writer.rpartition("-")[2], "cmdline").read_bytes())
-    return False
+    pid = writer.rpartition("-")[2]
+    return pid.isdecimal() and _proc.is_alive(int(pid))
 
 
 def _is_being_written(partial: pathlib.Path) -> bool:

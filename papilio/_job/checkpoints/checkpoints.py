@@ -4,6 +4,7 @@ import dataclasses
 import pathlib
 from typing import NamedTuple
 
+from papilio import _proc
 from papilio._errors import CheckpointError
 from papilio._job.checkpoints import checkpoint_folder, write_rules
 from papilio._job.checkpoints.lineage import Saved
@@ -13,7 +14,6 @@ from papilio._job.checkpoints.write_rules import Report, Stage
 from papilio._job.checkpoints.writer import Background, Writer, remedy
 from papilio._job.definition.definition import Definition
 from papilio._membership.membership import Membership
-from papilio._state import memory
 from papilio._state.records import SAVE_NOW, Position
 from papilio._state.replica import Replica
 
@@ -70,7 +70,7 @@ class Checkpoints:
         """
         membership, position = self._membership, self._position
         self.review(waits=True)
-        unused = 0 if stall is None else memory.unused()  # before any writer takes its share
+        unused = 0 if stall is None else _proc.unused_memory()  # before writers take theirs
         waits = stall is None or position.saved_step == SAVE_NOW
         own = _Candidate(waits, self._writer.has_failed, checkpoint_folder.host_id())
         candidates = membership.group.gather(own).validators

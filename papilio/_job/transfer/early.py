@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Container, Iterator
 
+from papilio import _proc
 from papilio._backend.group.untrusted import number
 from papilio._job.transfer import pieces, transfer
 from papilio._job.transfer.donors import MOST_DONORS
@@ -211,7 +212,7 @@ class Download:
 
     def _fetch(self, entries: Batch, donors: list[str]) -> None:
         group = self._contacts.group
-        room = transfer.available_memory() // 2 - sum(map(len, self._kept.values()))
+        room = _proc.available_memory() // 2 - sum(map(len, self._kept.values()))
         batches = list(_batches(entries, room))
         total = sum(size for batch in batches for _, size in batch)
         if rest := sum(size for _, size in entries) - total:

@@ -13,8 +13,6 @@ import concurrent.futures
 import contextlib
 import functools
 import itertools
-import pathlib
-import re
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -22,7 +20,7 @@ from typing import Any
 
 import torch
 
-from papilio import _native
+from papilio import _native, _proc
 from papilio._backend.group.group import Group
 from papilio._backend.runtime import _progress
 from papilio._errors import PapilioError, PeerFailed
@@ -156,16 +154,6 @@ def _ask_all(donors: list[int], ask: Callable[[int], Any]) -> dict[int, concurre
     """Asks them at the same time, because all members wait for each round trip."""
     with concurrent.futures.ThreadPoolExecutor(max(len(donors), 1)) as pool:
         return {donor: pool.submit(ask, donor) for donor in donors}
-
-
-def available_memory() -> int:
-    """The bytes that this host can still provide, or its container's limit if that is lower."""
-    text = pathlib.Path("/proc/meminfo").read_text()
-    available = 1024 * sum(map(int, re.findall(r"(?:MemAvailable|SwapFree): +(\d+)", text)))
-    for limit in ("memory.max", "memory/memory.limit_in_bytes"):  # cgroup v2 and v1
-        with contextlib.suppress(OSError, ValueError):
-            available = min(available, int(pathlib.Path("/sys/fs/cgroup", limit).read_text()))
-    return available
 
 
 def _skeleton_of(group: Group, donor: int) -> bytes:
@@ -352,7 +340,7 @@ def _offers(group: Group, donors: list[int], own: Snapshot) -> tuple[Received, l
         try:
             skeleton = answer.result()
             if received is None:
-                offered = Received(skeleton, own, available_memory())
+                offered = Received(skeleton, own, _proc.available_memory())
                 offered.require_same_shards()
                 received = offered
             skeletons[donor] = skeleton

@@ -5,7 +5,6 @@ The use of a processor is no sign, because NCCL and a loop that retries spin whi
 
 import contextlib
 import os
-import pathlib
 import sys
 import threading
 import traceback
@@ -15,6 +14,7 @@ from typing import Any
 import torch
 from torch.nn.modules.module import register_module_forward_pre_hook
 
+from papilio import _proc
 from papilio._backend.runtime import _progress
 
 _LEAST_BYTES = 1 << 20  # a few lines of a log are no progress
@@ -24,11 +24,7 @@ _COMPILER = "torch._dynamo.convert_frame"
 def _bytes_moved(thread: threading.Thread) -> int:
     # In a forked process, the main thread's native_id is still that of the parent.
     task = os.getpid() if thread is threading.main_thread() else thread.native_id
-    with contextlib.suppress(OSError, ValueError):
-        text = pathlib.Path(f"/proc/self/task/{task}/io").read_text()
-        lines = (line for line in text.splitlines() if line.startswith(("rchar:", "wchar:")))
-        return sum(int(line.split()[1]) for line in lines)
-    return 0
+    return _proc.bytes_moved_by_own(task or 0)
 
 
 def _place_in_compiler(thread: threading.Thread) -> list[tuple[int, int]] | None:

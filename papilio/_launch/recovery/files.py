@@ -12,6 +12,7 @@ import stat
 import zipfile
 from collections.abc import Collection, Iterable
 
+from papilio import _proc
 from papilio._launch.recovery.listing import Content, File, Files
 
 FOLDER = ".papilio-recovery"  # the launcher's own, beside the checkpoints
@@ -98,14 +99,6 @@ def find(pattern: str) -> list[str]:
 
 def being_written(paths: Collection[str], pids: Iterable[int]) -> set[str]:
     """The checkpoints of which one of these processes has a file open for writing."""
-    open_files = []
-    for pid in pids:
-        with contextlib.suppress(OSError), os.scandir(f"/proc/{pid}/fd") as descriptors:
-            for descriptor in descriptors:
-                with contextlib.suppress(OSError):
-                    target = os.readlink(descriptor)
-                    mode = descriptor.stat(follow_symlinks=False).st_mode
-                    if target.startswith("/") and mode & stat.S_IWUSR:
-                        open_files.append(f"{target}/")
+    open_files = [f"{name}/" for pid in pids for name in _proc.open_files(pid, for_writing=True)]
     prefixes = {path: f"{os.path.realpath(path)}/" for path in paths}
     return {path for path in paths if any(name.startswith(prefixes[path]) for name in open_files)}

@@ -7,12 +7,13 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any, NamedTuple
 
+from papilio import _proc
 from papilio._backend.runtime import _progress
 from papilio._diloco.records import Round
 from papilio._diloco.rounds.means import Mean
 from papilio._diloco.rounds.training import DiLoCoTraining
 from papilio._errors import Diverged
-from papilio._job.transfer import pieces, transfer
+from papilio._job.transfer import pieces
 from papilio._job.transfer.progress import Progress
 from papilio._miners.client.link import Link
 from papilio._miners.transport.copies import parts_for_miners
@@ -102,7 +103,7 @@ class Download:
         description, _, names = manifest.partition(b"\n")
         own = replica.snapshot(parts_for_miners(replica))
         try:
-            received = Received(description, own, transfer.available_memory())
+            received = Received(description, own, _proc.available_memory())
             self._fill(home, number, received, names)
             replica.per_rank |= replica.followers().keys() - set(received.keys())
             replica.load(received, parts_for_miners(replica), "the job")

@@ -14,8 +14,8 @@ from torch.distributed.run import get_args_parser
 
 from bench.bed import forked
 from bench.bed.ports import reserved_port
-from papilio import run
-from papilio._launch import command, signals
+from papilio import _proc, run
+from papilio._launch import command
 from papilio._launch.arguments import build_parser, parse
 
 pytestmark = pytest.mark.timeout(180)
@@ -122,7 +122,7 @@ def test_process_1_ends_at_sigterm_while_it_waits_for_the_first_node():
             children = pathlib.Path(f"/proc/{outer.pid}/task/{outer.pid}/children")
             wait_until(children.read_text, 60, "the launcher")
             launcher = int(children.read_text())
-            wait_until(lambda: signals.is_handled(launcher, signal.SIGTERM), 60, "its handler")
+            wait_until(lambda: _proc.handles(launcher, signal.SIGTERM), 60, "its handler")
             os.kill(launcher, signal.SIGTERM)
             assert outer.wait(60) == 128 + signal.SIGTERM
         finally:

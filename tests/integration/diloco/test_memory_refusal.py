@@ -3,8 +3,8 @@
 import pytest
 from cluster import Cluster
 
+from papilio import _proc
 from papilio._diloco.model import footprint
-from papilio._state import memory
 
 # The parameter has a million million elements, but one value.
 SOURCE = """
@@ -29,7 +29,7 @@ def test_a_model_that_cannot_fit_is_refused_with_the_figure(momentum, figure):
 
 def test_the_ranks_of_a_host_count_their_shared_memory_once(monkeypatch):
     needed = footprint.Footprint(shared=12 * 10**9, private=4 * 10**9)
-    monkeypatch.setattr(memory, "with_swap", lambda: (5e9, 30e9))
+    monkeypatch.setattr(_proc, "memory_with_swap", lambda: (5e9, 30e9))
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "4")
     footprint.require_room(needed, 3)
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "8")

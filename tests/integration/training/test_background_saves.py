@@ -19,9 +19,10 @@ from timing import pause
 from torch.distributed.fsdp import fully_shard
 
 import papilio
+from papilio import _proc
 from papilio._backend.runtime import _progress
 from papilio._job.checkpoints.draft import Draft
-from papilio._state import dtensors, memory
+from papilio._state import dtensors
 
 pytestmark = [pytest.mark.timeout(180), pytest.mark.filterwarnings("ignore:torch.distributed is")]
 
@@ -181,7 +182,7 @@ def train_on_a_disk_that_fills(folder, layout):
     Draft._write_part = write
     options = {"every": 1, "overlap": False} if layout == "diloco" else {}
     training = Training(folder, layout, **options)
-    memory.unused = lambda *_: 0  # so that every save blocks
+    _proc.unused_memory = lambda *_: 0  # so that every save blocks
     with pytest.raises(papilio.CheckpointError) as caught:
         list(training.steps(100))
     return training.position.step, str(caught.value)
@@ -309,7 +310,7 @@ def test_a_write_that_was_given_up_never_completes_with_a_later_state(tmp_path):
 
 
 def train_with_memory_for_one_rank(folder):
-    memory.unused = lambda: 3 * WIDTH * WIDTH * 4
+    _proc.unused_memory = lambda: 3 * WIDTH * WIDTH * 4
     disk = Disk()
     for step in Training(folder, "hsdp").steps(5):
         assert verified_steps(folder) == [4] * (step == 4)

@@ -7,6 +7,7 @@ import subprocess
 
 import pytest
 
+from papilio import _proc
 from papilio._launch import activity
 
 pytestmark = pytest.mark.quick
@@ -17,7 +18,7 @@ def test_the_children_of_every_thread_belong_to_a_process():
         concurrent.futures.ThreadPoolExecutor() as pool,
         pool.submit(subprocess.Popen, ["cat"], stdin=subprocess.PIPE).result() as child,
     ):
-        assert child.pid in activity._family(os.getpid())
+        assert child.pid in _proc.family(os.getpid())
 
 
 def test_a_download_into_memory_counts():

@@ -1,10 +1,13 @@
-"""The tightest limit of the host and of the process's cgroups counts."""
+"""What the kernel tells about memory and processes."""
 
 import math
+import os
+import signal
+import subprocess
 
 import pytest
 
-from papilio._state import memory
+from papilio import _proc
 
 pytestmark = pytest.mark.quick
 
@@ -33,9 +36,25 @@ def test_the_tightest_limit_counts(cgroups, left, limit, tmp_path):
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
-    assert memory.unused(tmp_path) == left
-    assert memory.with_swap(tmp_path) == (left + 9216, limit + 9216)
+    assert _proc.unused_memory(tmp_path) == left
+    assert _proc.memory_with_swap(tmp_path) == (left + 9216, limit + 9216)
 
 
 def test_a_host_that_does_not_tell_has_no_limit(tmp_path):
-    assert memory.with_swap(tmp_path) == (math.inf, math.inf)
+    assert _proc.memory_with_swap(tmp_path) == (math.inf, math.inf)
+
+
+def test_a_process_from_its_start_to_its_end(tmp_path):
+    with (
+        open(path := tmp_path / "output", "w") as output,
+        subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=output) as child,
+    ):
+        pid = child.pid
+        assert str(path) in _proc.open_files(pid, for_writing=True)
+        assert _proc.handles(os.getpid(), signal.SIGINT) and not _proc.handles(pid, signal.SIGINT)
+        assert _proc.is_in_session(pid, os.getsid(0)) and _proc.is_alive(os.getpid())
+        child.kill()
+        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+        assert (_proc.state(pid), _proc.exists(pid), _proc.is_alive(pid)) == ("Z", True, False)
+    assert (_proc.state(pid), _proc.exists(pid), list(_proc.open_files(pid))) == ("", False, [])
+    assert _proc.processor_seconds(pid) == _proc.bytes_moved(pid) == 0
