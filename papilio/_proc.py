@@ -62,9 +62,8 @@ def unix_sockets() -> list[str]:
 
 def _stat(pid: int, thread: int | None = None) -> list[str]:
     """The fields after the name, which may contain any character."""
-    return (
-        _read(f"{pid}/task/{thread}/stat" if thread else f"{pid}/stat").rpartition(")")[2].split()
-    )
+    path = f"{pid}/task/{thread}/stat" if thread else f"{pid}/stat"
+    return _read(path).rpartition(")")[2].split()
 
 
 def exists(pid: int) -> bool:

@@ -69,7 +69,7 @@ class Miner:
                 await self._pause()
                 continue
             with contextlib.suppress(ConnectionError):
-                number, stage, round, _ = json.loads((await home.get("copy", 0))[1])
+                number, stage, round, *_ = json.loads((await home.get("copy", 0))[1])
                 await home.get_all(f"manifest/{number}")
                 await home.get_all(f"pieces/{number}")
                 return stage, round

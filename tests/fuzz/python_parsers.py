@@ -26,10 +26,10 @@ with instrumented:
     from papilio._diloco.model.coding import Coding
     from papilio._internet.open import consent, manifest, reception
     from papilio._internet.open.shared_files import SharedFiles
+    from papilio._job.transfer.library import Library
     from papilio._membership.invitations import join_code
     from papilio._miners.replay.spool import Spool
     from papilio._miners.rules.messages import PROTOCOL, Claim, Part, Recipe, Report, pack, unpack
-    from papilio._miners.transport.library import Library
     from papilio._miners.validator.server import Server
     from papilio.admission import Applicant, Refused
 

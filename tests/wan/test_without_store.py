@@ -77,10 +77,10 @@ def ready(rank):
 CLAIMS = """
 from papilio._membership.links import link_discovery
 contacts = papilio._Group.of().find(link_discovery.LinkDiscovery).contacts
-head = {"known": contacts.view.number, "asks": True, "attached": True, "page": 0}
+head = {"known": contacts.view.number, "asks": True, "attached": True, "name": "copy"}
 head |= {"kind": "own", "version": [99, 1], "size": 1, "at": 0, "view": None}
 result = []
-for topic, slot in zip(["beat", "hold", "held", "offer", "hold", "status"], [5, 1, 1, 5, 7, 7]):
+for topic, slot in zip(["beat", "hold", "held", "library", "hold", "status"], [5, 1, 1, 5, 7, 7]):
     try:
         result.append(contacts.call(contacts.nearest()[0], topic, head | {"rank": slot}, b"x"))
     except OSError as error:

@@ -9,12 +9,13 @@ import contextlib
 import json
 import math
 
-from papilio._backend.group.untrusted import number, parse
+from papilio._backend.group.untrusted import parse
 from papilio._diloco.model.coding import Coding
 from papilio._diloco.model.replica import OuterReplica
 from papilio._diloco.rounds.means import Mean
 from papilio._job.transfer import pieces, transfer
-from papilio._job.transfer.early import WINDOW, Download, Prefetch
+from papilio._job.transfer.early import WINDOW, Download, Prefetch, read
+from papilio._job.transfer.library import Item
 from papilio._membership.links.link_discovery import LinkDiscovery
 from papilio._state.snapshot import Received, Snapshot
 from papilio._state.tree import as_tensor
@@ -32,14 +33,10 @@ class CatchUp(Prefetch):
         self._outer = replica
         self._weights = replica.weights
         self._coding = coding
-        self._means: dict[int, Mean] = {}  # oldest first; it is replaced, and never changed
+        self._means: dict[str, Mean] = {}  # oldest first; it is replaced, and never changed
         self._rounds_left = 0
         self._donor = ""
-        links.contacts.serve("mean", self._on_wanted)
-
-    def close(self) -> None:
-        self._links.contacts.serve("mean", None)
-        super().close()
+        self._library.shelves |= {"missed": self._on_missed, "mean": self._parts_of}
 
     # As a validator, on the thread that runs the rounds.
 
@@ -57,17 +54,19 @@ class CatchUp(Prefetch):
     def record(self, digest: int, mean: Mean) -> None:
         """``digest`` is that of the weights before the outer step."""
         most = KEPT * self._weights.buffer.nbytes // self._coding.nbytes
-        self._means = dict([*self._means.items(), (digest, mean)][-most:])
+        self._means = dict([*self._means.items(), (str(digest), mean)][-most:])
 
-    def _on_wanted(self, sender: str, head: dict, data: bytes) -> bytes | None:
-        kept, digest = self._means, number(head["digest"])
-        if (mean := kept.get(digest)) is None:
+    def _parts_of(self, digest: str) -> Item | None:
+        if (mean := self._means.get(digest)) is None:
             return None
         self._rounds_left = _UNASKED
-        if "part" in head:
-            return mean.parts[number(head["part"], len(mean.parts))]
-        missed = len(kept) - list(kept).index(digest)
-        return json.dumps([mean.head, missed * self._coding.nbytes]).encode()
+        return mean.parts
+
+    def _on_missed(self, digest: str) -> Item | None:
+        if digest not in (kept := self._means):
+            return None
+        self._rounds_left, missed = _UNASKED, len(kept) - list(kept).index(digest)
+        return [json.dumps([kept[digest].head, missed * self._coding.nbytes]).encode()]
 
     # Outside the job.
 
@@ -97,14 +96,14 @@ class CatchUp(Prefetch):
         self._weights.on_loaded()
         self._replica.early, self._donor = fetched, download.donor
 
-    def _ask(self, **head: int) -> bytes:
-        head["digest"] = self._weights.expected_digest
-        return self._links.contacts.call(self._donor, "mean", head)
+    def _ask(self, kind: str, part: int = 0) -> bytes:
+        name = f"{kind}/{self._weights.expected_digest}"
+        return read(self._links.contacts, self._donor, name, [part])[1]
 
     def _describe(self) -> list | None:
         """The next mean that this rank has missed, and the bytes of all of them."""
         with contextlib.suppress(OSError, ValueError):
-            return parse(self._ask())
+            return parse(self._ask("missed"))
         return None
 
     def _repeat_rounds(self) -> None:
@@ -131,7 +130,7 @@ class CatchUp(Prefetch):
         coding = self._coding
 
         def take(donor: str, part: int) -> None:
-            coding.format.decode(self._ask(part=part), self._weights.values[coding.places[part]])
+            coding.format.decode(self._ask("mean", part), self._weights.values[coding.places[part]])
 
         requests = min(WINDOW // coding.stride, len(coding.places), _MOST_REQUESTS)
         transfer.fetch(range(len(coding.places)), [self._donor] * requests, take)

@@ -13,11 +13,12 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from papilio import _native
+from papilio._job.transfer.library import Missing
 from papilio._membership.invitations import addresses, revocations
 from papilio._membership.invitations.invitation import Invitation
 from papilio._miners.rules import follower, messages
 from papilio._miners.rules.messages import Claim, Lease, News, Report
-from papilio._miners.transport.wire import Connection, Missing
+from papilio._miners.transport.wire import Connection
 
 _SILENCE = 20.0  # seconds; validators send a ping every five
 _DIAL = 10.0  # seconds, including the handshake

@@ -13,7 +13,7 @@ from papilio._diloco.records import Round
 from papilio._diloco.rounds.means import Mean
 from papilio._diloco.rounds.training import DiLoCoTraining
 from papilio._errors import Diverged
-from papilio._job.transfer import pieces
+from papilio._job.transfer import copies, pieces
 from papilio._job.transfer.progress import Progress
 from papilio._miners.client.link import Link
 from papilio._miners.transport.copies import parts_for_miners
@@ -90,21 +90,21 @@ class Download:
     def take_state(self, name: str, least: int) -> int:
         """Loads that copy, and returns its stage, which is at least ``least``. After an error, the
         state is partly overwritten, and the next attempt fetches only the rest."""
-        replica, ready, number, stage = self._replica, False, 0, -1
+        replica = self._replica
         if (home := self._link.client.home) is None:
             raise ConnectionError("no validator is connected")
-        while not ready:
-            number, stage, _, ready = json.loads(self.wait(home.get(name, 0))[1])
-            if stage < least:
+
+        def look(status: copies.Status) -> None:
+            if status.stage < least:
                 raise ConnectionError("the validator has only an older state")
-            if not ready:
+            if not status.is_ready:
                 self._link.pause()
-        manifest = b"".join(self.wait(home.get_all(f"manifest/{number}")))
-        description, _, names = manifest.partition(b"\n")
+
+        manifest = copies.await_manifest(lambda n: b"".join(self.wait(home.get_all(n))), name, look)
         own = replica.snapshot(parts_for_miners(replica))
         try:
-            received = Received(description, own, _proc.available_memory())
-            self._fill(home, number, received, names)
+            received = Received(manifest.layout, own, _proc.available_memory())
+            self._fill(home, manifest.status.number, received, manifest.names)
             replica.per_rank |= replica.followers().keys() - set(received.keys())
             replica.load(received, parts_for_miners(replica), "the job")
         except ValueError as error:
@@ -112,15 +112,15 @@ class Download:
                 f"papilio: rank {self._link.key} cannot load the job's state; all members must "
                 f"build the same model and optimizer: {error}"
             ) from error
-        return stage
+        return manifest.status.stage
 
-    def _fill(self, home: Connection, number: int, received: Received, names: bytes) -> None:
+    def _fill(self, home: Connection, number: int, received: Received, names: list[bytes]) -> None:
         own = pieces.named(received, remind=lambda: self.wait(home.get(f"keep/{number}", 0)))
         every = list(own.values())
         missing = {
             index: every[index].size
             for index, name in enumerate(own)
-            if name != names[index * pieces.NAME : (index + 1) * pieces.NAME]
+            if [name] != names[index : index + 1]
         }
         with contextlib.ExitStack() as stack:
             total, progress = sum(missing.values()), None

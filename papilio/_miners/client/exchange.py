@@ -11,12 +11,12 @@ from papilio._diloco.rounds.miners import OTHERS
 from papilio._diloco.rounds.training import DiLoCoTraining
 from papilio._diloco.rules.meeting_rules import Outcome
 from papilio._job import machine
+from papilio._job.transfer.library import Missing
 from papilio._miners.client.download import SLOW_LINK, Download, Result
 from papilio._miners.client.link import Link
 from papilio._miners.client.outbox import Outbox
 from papilio._miners.client.sender import Sender
 from papilio._miners.rules.messages import FIRST_KEY, Lease
-from papilio._miners.transport.wire import Missing
 
 _LOOK = 0.05  # seconds
 

@@ -21,6 +21,7 @@ from papilio._errors import DeadlineExceeded, Diverged, QuorumLost
 from papilio._job import setup
 from papilio._job.data.order import Order
 from papilio._job.place import Place
+from papilio._job.transfer.library import Missing
 from papilio._ledger import lines
 from papilio._log import logger
 from papilio._membership.membership import end
@@ -33,7 +34,6 @@ from papilio._miners.replay import replayable
 from papilio._miners.rules import seats
 from papilio._miners.rules.messages import News, Phase, Report
 from papilio._miners.transport import slots
-from papilio._miners.transport.wire import Missing
 
 _CONNECT = 5.0  # seconds for which a miner that is in the group delays a loop to find its home
 _PASSES = 8  # over the results that it has missed, before it trains in any case

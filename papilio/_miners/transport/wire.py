@@ -11,6 +11,7 @@ from collections.abc import Callable, Container, Mapping
 from typing import Any, cast
 
 from papilio import _native
+from papilio._job.transfer.library import Missing
 from papilio._miners.rules import messages
 
 _PREFIX = struct.Struct("<IB")  # a frame's length and kind; see csrc/control/connection.hpp
@@ -20,10 +21,6 @@ _LARGEST = 1 << 20  # bytes of a frame
 _UNSENT = 64 << 10  # bytes that wait in the kernel, so that a report overtakes most of an upload
 _WINDOW = 4 << 20  # bytes of the parts that have been requested; a validator buffers twice that
 _LEAST_PART = 16 << 10  # bytes with which a request counts
-
-
-class Missing(ConnectionError):
-    """The validator does not have that now."""
 
 
 class Connection(asyncio.Protocol):

@@ -18,6 +18,7 @@ from papilio._diloco.rounds.training import DiLoCoTraining
 from papilio._diloco.rules.meeting_rules import Meeting, Status, Waits
 from papilio._diloco.rules.round_rules import Entry
 from papilio._job import machine, setup
+from papilio._job.transfer.library import Library, parts_of
 from papilio._ledger.ledger import MinerEntry
 from papilio._miners.replay.spool import Spool
 from papilio._miners.rules import admission, lending, messages, sessions, workload
@@ -27,7 +28,6 @@ from papilio._miners.rules.seats import Attendance
 from papilio._miners.rules.sessions import Session
 from papilio._miners.transport import slots
 from papilio._miners.transport.copies import Copies
-from papilio._miners.transport.library import Library, parts_of
 from papilio._miners.validator.auditor import Auditor
 from papilio._miners.validator.gate import Gate
 from papilio._miners.validator.intake import Intake

@@ -9,11 +9,11 @@ from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 from papilio import _version
+from papilio._job.transfer.library import Library
 from papilio._miners.replay.spool import Spool, Stored
 from papilio._miners.rules import messages, workload
 from papilio._miners.rules.messages import FIRST_KEY, MOST_RANKS, Claim, Lease, News, Report
 from papilio._miners.rules.sessions import Session, Sessions, Upload
-from papilio._miners.transport.library import Library
 from papilio._miners.validator.uploads import Receiver
 
 _LOOK = 0.02  # seconds, like the next two
@@ -179,11 +179,8 @@ class Server:
             self.changed.notify_all()
         elif kind == "get":
             number, name, index = messages.read(tuple[int, str, int], value)
-            item, session.active = self._library.find(name) or (), now
-            found = 0 <= index < len(item)
-            self._send(
-                client, "part", [number, len(item) if found else -1], item[index] if found else b""
-            )
+            (count, part), session.active = self._library.read(name, [index]), now
+            self._send(client, "part", [number, count], part)
         elif kind == "claim":
             claim, resends = messages.read(tuple[Claim, bool], value)
             starts = self.starts if self.news.replays else None

@@ -10,8 +10,8 @@ import torch
 import torch.distributed as dist
 
 import papilio
+from papilio._job.transfer.library import Missing
 from papilio._miners.client.download import Download
-from papilio._miners.transport.wire import Missing
 
 sys.path.insert(0, str(pathlib.Path(__file__).parents[2] / "support"))
 

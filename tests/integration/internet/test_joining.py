@@ -43,20 +43,20 @@ DISTURBED = """
 import itertools, pathlib, cluster
 from papilio._job.transfer import early
 calls, replies, folder = itertools.count(), itertools.count(), pathlib.Path({folder!r})
-def call(self, donor, topic, *more, original=early.Download._call):
-    count = next(calls) if topic == "pieces" else -1
+def read(contacts, donor, name, wanted, original=early.read):
+    count = next(calls) if name.startswith("pieces/") else -1
     if count >= 3:
         (folder / "downloading").touch()
         cluster.wait_until((folder / "continue").exists)
-    reply = original(self, donor, topic, *more)
-    return reply[:-4] + b"torn" if count >= 0 and reply and next(replies) == 0 else reply
+    parts, reply = original(contacts, donor, name, wanted)
+    return parts, reply[:-4] + b"torn" if count >= 0 and reply and next(replies) == 0 else reply
 def run(self, own, original=early.Download.run):
     before = own.pack()
     kept = original(self, own)
     assert own.pack() == before
     (folder / "kept").write_text(str(sum(map(len, kept.values()))))
     return kept
-early.Download._call, early.Download.run = call, run
+early.read, early.Download.run = read, run
 """
 
 

@@ -18,10 +18,10 @@ from papilio._backend.group.view import View
 from papilio._errors import CheckpointError, DeadlineExceeded, Evicted, PeerFailed, QuorumLost
 from papilio._internet import arrival
 from papilio._internet.entrance import Entrance, Refused
+from papilio._job.transfer.library import Missing
 from papilio._membership.discovery import start
 from papilio._membership.links.link_discovery import LinkDiscovery
 from papilio._miners.rules import messages
-from papilio._miners.transport.wire import Missing
 
 _WAIT = 90.0  # seconds, like the next two
 _BUSY_TIMEOUT = 8.0

@@ -1,8 +1,8 @@
 from types import SimpleNamespace
 
 import papilio
+from papilio._job.transfer.library import Library
 from papilio._miners.rules import messages
-from papilio._miners.transport.library import Library
 from papilio._miners.validator.server import Server
 
 
