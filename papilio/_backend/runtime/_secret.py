@@ -1,28 +1,20 @@
 """The job's secret as the user gives it: the same text, however an editor or a shell saved it."""
 
-import codecs
 import hashlib
+import json
 import os
 import unicodedata
 
 from papilio._environment import path, text
 
-_MARKS = (  # the longer ones first: UTF-32's begins with UTF-16's
-    (codecs.BOM_UTF32_LE, "utf-32-le"),
-    (codecs.BOM_UTF32_BE, "utf-32-be"),
-    (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF16_LE, "utf-16-le"),
-    (codecs.BOM_UTF16_BE, "utf-16-be"),
-)
-
 
 def decoded(data: bytes) -> str | None:
-    """The text in ``data``; None where it is none, but a key of random bytes."""
-    for mark, encoding in _MARKS:
-        if data.startswith(mark):
-            data, encodings = data[len(mark) :], [encoding]
-            break
-    else:
+    """The text in ``data``; None where it is none, but a key of random bytes.
+
+    A secret's value depends on the result, so it must not change with a library's statistics.
+    """
+    encodings = [json.detect_encoding(data)]
+    if encodings[0] not in ("utf-8-sig", "utf-16", "utf-32"):  # those with a byte order mark
         # Without a mark the zeros of UTF-16 tell: every second byte of common letters is one.
         little = data[1::2].count(0) > data[::2].count(0)
         wide = "utf-16-le" if little else "utf-16-be"
