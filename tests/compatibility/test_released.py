@@ -12,13 +12,19 @@ import re
 import shutil
 import signal
 
+import numpy as np
 import pytest
 from cluster import Cluster, wait_until
 from paths import TESTS
 
 from papilio import invite, scores
+from papilio._diloco.model.coding import Coding
+from papilio._internet.open import manifest
+from papilio._internet.open.volunteer import Volunteer
 from papilio._membership.invitations import decisions, invitation, join_code
 from papilio._membership.invitations.folder import JobFolder
+from papilio._miners.replay import evidence
+from papilio._miners.replay.spool import Spool
 from papilio._miners.status import snapshot
 from papilio.integrations._bittensor import proof
 
@@ -31,7 +37,10 @@ STORED = {
     "74cd54e8": ("dead519aacc2608b8ee2e3e5", [3, 3]),
     "661febc7": ("1b9643bf89dd8f27f2a8eca7", [3, 4]),
     "76d0ad28": ("ea229dd1de41f5247463fc05", [3, 4, 3]),
+    "77adde38": ("d93bd430ba8307d70e67fe9e", [3, 4, 3]),
 }
+SHARES = {"77adde38": ["0.5083", "0.4917"]}  # its ranks had unequal latencies
+PROGRAMS = {"77adde38": "76d0ad28"}  # that commit has run an earlier one's program
 
 
 @pytest.fixture
@@ -53,7 +62,8 @@ def test_every_name_of_77adde38_is_still_there():
 @pytest.mark.parametrize("release", STORED)
 @pytest.mark.newest_torch("an older torch cannot read the stored sample")
 def test_its_checkpoints_and_its_ledger_continue(release, stored):
-    source = f"{IMPORT}import program_{release} as p\nresult = p.train({str(stored)!r}, 2)"
+    program = PROGRAMS.get(release, release)
+    source = f"{IMPORT}import program_{program} as p\nresult = p.train({str(stored)!r}, 2)"
     earlier_lines = (stored / "ledger.jsonl").read_text()
     with Cluster(2, patience=60.0) as ranks:
         assert ranks.run(source) == [json.loads((stored / "resumed.json").read_text())] * 2
@@ -69,7 +79,8 @@ def test_its_checkpoints_and_its_ledger_continue(release, stored):
 @pytest.mark.parametrize("release", STORED)
 def test_its_ledger_verifies(release, stored, capsys):
     assert scores.main([str(stored / "ledger.jsonl"), "--trust", STORED[release][0]]) == 0
-    assert capsys.readouterr().out.count("0.5000") == 2
+    shares = re.findall(r"\b0\.\d{4}\b", capsys.readouterr().out)
+    assert shares == SHARES.get(release, ["0.5000"] * 2)
 
 
 # Commit eb4a870
@@ -207,7 +218,8 @@ def test_its_proofs_of_hotkeys_verify(stored, scheme):
     assert proof.verify(sample["proof"], sample["job"], sample["key"]) == sample["address"]
 
 
-def test_every_field_of_its_status_file_is_read_and_written_again():
+@pytest.mark.parametrize(("job", "page"), [("format-1", "."), ("job-77adde38", "host0/status")])
+def test_every_field_of_its_status_file_is_read_and_written_again(job, page):
     def check_kept(old, new):
         if isinstance(old, dict):
             for name, value in old.items():
@@ -218,8 +230,8 @@ def test_every_field_of_its_status_file_is_read_and_written_again():
         else:
             assert new == old
 
-    folder = RELEASED / "open/format-1"
-    status = snapshot.read(folder, join_code.read(str(folder / "code")).owner)
+    folder = RELEASED / "open" / job / page
+    status = snapshot.read(folder, join_code.read(str(RELEASED / "open" / job / "code")).owner)
     stored = json.loads((folder / "status.json").read_text())
     check_kept(stored | {"format": snapshot.FORMAT}, json.loads(status.encode()))
 
@@ -233,3 +245,49 @@ def test_every_field_of_its_status_file_is_read_and_written_again():
 )
 def test_the_private_modules_that_pickles_name_stay_importable(module):
     assert importlib.import_module(f"papilio.{module}").__name__ == f"papilio.{module}"
+
+
+# Commit 77adde38. Its owner has stopped an open job with one volunteer; test_later_starts.py
+# continues that job. Its proofs of hotkeys are those of 661febc7.
+
+
+@pytest.fixture
+def open_job(_no_foreign_settings, tmp_path):
+    folder = shutil.copytree(RELEASED / "open/job-77adde38", tmp_path / "job")
+    for secret in (*folder.rglob("*.key"), *folder.rglob("*.invite")):
+        secret.chmod(0o600)
+    return folder
+
+
+def test_its_ledger_gives_the_same_scores_and_covers_the_receipts(open_job, capsys):
+    expected = json.loads((open_job / "scores.json").read_text())
+    ledger = [str(open_job / "host0/job.ledger"), "--trust", *expected["jobs"]]
+    assert scores.main([*ledger, "--json"]) == 0
+    today = json.loads(capsys.readouterr().out)
+    (before,), (after,) = expected.pop("members"), today["members"]
+    assert expected.items() <= today.items() and before.items() <= after.items()
+    assert (
+        scores.main([*ledger, "--receipts", str(open_job / "host1/work/job.ledger.receipts")]) == 0
+    )
+    assert "covers its" in capsys.readouterr().err
+
+
+def test_its_owner_and_its_volunteer_keep_their_keys(open_job, monkeypatch, capsys):
+    code = join_code.read(str(open_job / "code"))
+    monkeypatch.setenv("PAPILIO_HOME", str(open_job / "host0/home"))
+    assert invite.main(["--list"]) == 0
+    assert capsys.readouterr().out.split()[-2:] == ["miner", "anna#3df6a0"]
+    assert invitation.read(JobFolder(code.owner).path / "0.invite").ranks == range(1)
+    monkeypatch.setenv("PAPILIO_HOME", str(open_job / "host1/home"))
+    record, folder = Volunteer(code, 0, print)._record, JobFolder(code.owner)
+    assert invitation.parse(record.invitation) == invitation.read(folder.path / "1.invite")
+    assert folder.member_seed(1).hex() in (folder.path / "member-1.key").read_text()
+    assert folder.recall()[0] and manifest.parse(record.manifest.encode()).digest
+
+
+def test_its_open_audit_has_all_its_files(open_job):
+    spool = Spool(Coding(64 * 16 + 16, np.float32, "int4"), open_job / "host0/saved/.miners-0")
+    index = json.loads((spool.folder / "segments.json").read_text())
+    (segment,) = evidence.load(spool, evidence.Context(index["fingerprint"], index["run"], 4))
+    assert (segment.name, segment.samples, segment.units) == ("anna#3df6a0", 80, [(29, 39)])
+    assert [file.is_intact() for file in segment.evidence.files] == [True] * 5

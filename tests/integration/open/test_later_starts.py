@@ -17,15 +17,14 @@ pytestmark = pytest.mark.timeout(600)
 
 SCRIPT = pathlib.Path(__file__).with_name("open_script.py").read_text()
 STORED = paths.TESTS / "released/open/job-661febc7"
-STORED_PORT = 10661  # the join code contains it, and the kernel never picks so low a port
 STORED_STEP = 208
 
 
 class SmallJob(Job):
-    def __init__(self, folder, is_stored=False):
+    def __init__(self, folder, stored=None):
         super().__init__(folder, SCRIPT)
-        if is_stored:
-            shutil.copytree(STORED, folder, dirs_exist_ok=True)
+        if stored:
+            shutil.copytree(stored, folder, dirs_exist_ok=True)
             for path in folder.rglob("*.key"):
                 path.chmod(0o600)
 
@@ -46,17 +45,23 @@ class SmallJob(Job):
         return json.loads(scores.text())["members"]
 
 
-def test_a_job_of_661febc7_continues_with_the_same_accounts(tmp_path):
-    (before,) = json.loads((STORED / "scores.json").read_text())["members"]
+@pytest.mark.nightly
+@pytest.mark.parametrize(
+    ("release", "port", "step"), [("661febc7", 10661, STORED_STEP), ("77adde38", 10773, 38)]
+)
+def test_a_stored_job_continues_with_the_same_accounts(tmp_path, release, port, step):
+    """The join code contains the port, and the kernel never picks so low a one."""
+    stored = STORED.with_name(f"job-{release}")
+    (before,) = json.loads((stored / "scores.json").read_text())["members"]
     paid_before = before["samples"] - before["unverified"]
-    with SmallJob(tmp_path, is_stored=True) as job:
-        founder = job.open("--listen", STORED_PORT)
-        assert job.code == (STORED / "code").read_text().strip()
+    with SmallJob(tmp_path, stored) as job:
+        founder = job.open("--listen", port)
+        assert job.code == (stored / "code").read_text().strip()
         anna = job.volunteer()
         anna.until(lambda: job.member("anna")["paid_samples"] > before["samples"], "further pay")
         stop(anna)
         stop(founder)
-        assert founder.reports("start")[0]["step"] == STORED_STEP
+        assert founder.reports("start")[0]["step"] == step
         assert "learning rate" not in founder.text()
         (after,) = job.accounts()
     assert (after["id"], after["name"]) == (before["id"], before["name"])
@@ -64,12 +69,12 @@ def test_a_job_of_661febc7_continues_with_the_same_accounts(tmp_path):
     assert 0 < after["samples"] - before["samples"] <= trained
     assert after["samples"] - after["unverified"] > paid_before > 0
     for path in ("host0/job.ledger", "host1/work/job.ledger.receipts"):
-        assert (tmp_path / path).read_bytes().startswith((STORED / path).read_bytes())
+        assert (tmp_path / path).read_bytes().startswith((stored / path).read_bytes())
 
 
 def test_the_owner_corrects_the_data_and_the_rate_and_serves_the_final_model(tmp_path):
     changes = {"samples": 4000, "rate": 0.002}
-    with SmallJob(tmp_path, is_stored=True) as job:
+    with SmallJob(tmp_path, STORED) as job:
         shutil.rmtree(job.host_folder(ANNA))  # it has the stored address
         job.hold.unlink()
         refused = job.open(**changes)
