@@ -141,13 +141,8 @@ MEASUREMENTS = {
     "bench-attach": entry("Measure the replica check and a slow rank", "extension",
                           f"{PYTHON} -m papilio.run -n 2 bench/attached.py check",
                           f"{PYTHON} -m papilio.run -n 4 bench/attached.py slow"),
-    "bench-round": entry("Measure the processor time of a round of DiLoCo", "extension",
-                         f"{PYTHON} bench/diloco/round_cost.py"),
     "size-costs": entry("Measure an audited job's time and memory for each parameter", "extension",
                         f"{PYTHON} bench/size/costs.py"),
-    "sparse-finetune": entry("Compare the sparse codec with int4 on distilgpt2", "extension",
-                             f"{FRAMEWORKS}/environment.sh",
-                             f"{FRAMEWORKS_PYTHON} bench/diloco/sparse_finetune.py"),
     "bench-micro": entry("Measure kernels and state machines with Google Benchmark", "setup",
                          "tools/build.sh release papilio_micro", "build/release/papilio_micro"),
     "goodput": entry("Compare a day of faults with torchft and torchrun; needs root", "extension",
@@ -162,9 +157,6 @@ MEASUREMENTS = {
                           "extension", "tools/peers.sh", f"{PYTHON} bench/diloco/worth.py"),
     "diloco-sweep": entry("Measure what each setting of DiLoCo costs in loss; needs root",
                           "extension", f"{PYTHON} bench/diloco/table.py --only 'sweep-*'"),
-    "finetune-diloco": entry("Fine-tune distilgpt2 on three invited members; needs root",
-                             "extension", f"{FRAMEWORKS}/environment.sh",
-                             f"{FRAMEWORKS_PYTHON} bench/diloco/finetune.py"),
     "goodput-docs": entry("Write the last `goodput` and `state-costs` into docs/benchmarks.md",
                           "extension",
                           f"{PYTHON} bench/benchmarks.py --document-only --only goodput state"),
@@ -179,19 +171,6 @@ MEASUREMENTS = {
 }
 # fmt: on
 KINDS = {"suite": SUITES, "measure": MEASUREMENTS}
-REMOVED = {
-    "help-all": "`make help`, `make suite` and `make measure`",
-    "bench-perf": "`make bench` and `make measure NAME=bench-micro`",
-}
-
-
-def explain_replacement(target: str) -> int:
-    replacements = {name: f"`make {kind} NAME={name}`" for kind in KINDS for name in KINDS[kind]}
-    if replacement := (replacements | REMOVED).get(target):
-        print(f"make: `{target}` is replaced by {replacement}", file=sys.stderr)
-    else:
-        print(f"make: there is no target `{target}`; `make help` lists them", file=sys.stderr)
-    return 2
 
 
 def run(chosen: Entry, arguments: list[str]) -> int:
@@ -210,8 +189,6 @@ def run(chosen: Entry, arguments: list[str]) -> int:
 
 
 def main(kind: str, name: str = "", *arguments: str) -> int:
-    if kind == "replaced":
-        return explain_replacement(name)
     entries = KINDS[kind]
     if name in entries:
         return run(entries[name], list(arguments))
