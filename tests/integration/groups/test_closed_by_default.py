@@ -208,7 +208,7 @@ def test_the_ports_of_a_job_with_invitations_refuse_strangers(job):
     invite = ["-m", "papilio", "invite", "--name", "anna", "--role", "validator"]
     issued = Program(Host(job.names[0]), invite, {"PAPILIO_HOME": "home-0"})
     assert issued.wait(100) == 0, issued.text()
-    pathlib.Path("anna.invite").write_text(max(issued.text().split(), key=len))
+    pathlib.Path("anna.invite").write_text(issued.text())
     job.start(1, ["-m", "papilio.run", "--join", "anna.invite", "script.py"])
     assert_ports_refuse(job, [0, 1], fewest=2)
     job.finish()

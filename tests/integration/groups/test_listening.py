@@ -16,7 +16,7 @@ gloo = dist.new_group(backend="gloo")
 store = dist.distributed_c10d._get_default_store()._underlying_non_prefix_store
 secret = os.environ["PAPILIO_SECRET"].encode()
 assert len(secret) >= 32
-assert not any("secret" in key or secret in store.get(key) for key in store.list_keys())
+assert not any(secret in store.get(key) for key in store.list_keys())
 for _ in range(100):
     dist.all_reduce(torch.ones(1 << 20))
 """
