@@ -13,7 +13,7 @@ def decoded(data: bytes) -> str | None:
 
     A secret's value depends on the result, so it must not change with a library's statistics.
     """
-    encodings = [json.detect_encoding(data)]
+    encodings: list[str] = [json.detect_encoding(data)]
     if encodings[0] not in ("utf-8-sig", "utf-16", "utf-32"):  # those with a byte order mark
         # Without a mark the zeros of UTF-16 tell: every second byte of common letters is one.
         little = data[1::2].count(0) > data[::2].count(0)
