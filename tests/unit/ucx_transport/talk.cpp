@@ -48,7 +48,7 @@ void talkIfAsked(int argc, char** argv) {
   try {
     Config config;
     config.self = ProcessId{std::stoull(argv[2])};
-  config.signer = signerOf(1);
+    config.signer = signerOf(1);
     config.net_devices = argv[3];
     config.port = static_cast<std::uint16_t>(std::stoi(argv[4]));
     config.announce = argv[5];
