@@ -90,6 +90,7 @@ class _StepCounter:
         if group is None or group.is_shut_down or group.calls == self._calls:
             return
         self._calls = group.calls
+        was_lacking = 0 < self._table.lacking_step(self._rank) == step - 1
         for report in group.reports(1):
             gone = {rank for rank, why in report.blamed.items() if why in _GONE}
             if gone or report.late or "unreachable" in report.blamed.values():
@@ -100,6 +101,9 @@ class _StepCounter:
             if 0 in gone and self._table.watches_checkpoints:
                 group.say("stops, because rank 0 is lost and all ranks must restart")
                 raise SystemExit(128 + signal.SIGTERM)
+        # The launcher must tell the saves of all ranks from those of the survivors.
+        if self._table.lacking_step(self._rank) == step and not was_lacking:
+            self._pause(is_news=self._table.watches_checkpoints)
 
     @torch._disable_dynamo
     def after_step(self, *_: Any) -> None:
@@ -121,9 +125,9 @@ class _StepCounter:
             self._pause()
             self._table.set_tick(self._rank, 2 * self._steps + 1)
 
-    def _pause(self) -> None:
+    def _pause(self, is_news: bool = False) -> None:
         """The wait needs no limit, because a rank dies with its launcher."""
-        if self._rank == 0 and self._table.wants_pauses:
+        if self._rank == 0 and (is_news or self._table.wants_pauses):
             self._table.pause()
             _notes.tell(Note.PAUSED)
             while self._table.is_paused:

@@ -80,6 +80,7 @@ class Coordinator:
         self._absences: list[Absence] = []
         self._next_places = everybody
         self._steps_of_nodes: dict[int, int] = {}
+        self._missed: dict[int, int] = {}  # the first step that has lacked each rank
         self._began = self._stepped_at = self._due = now
         self._waiting_since: float | None = now
         self._most_present = 0
@@ -113,7 +114,7 @@ class Coordinator:
         self.lost = {}
         self.step = 0
         self.may_begin = False
-        self._steps_of_nodes = {}
+        self._steps_of_nodes, self._missed = {}, {}
         self._began = self._stepped_at = now
         self._waiting_since = None
         self._said = ""
@@ -135,8 +136,11 @@ class Coordinator:
 
     def _note_absences(self, last: int) -> None:
         number = self.order.attempt.number
-        missed = sorted(item for item in self.lost.items() if item[1].step < last)
-        self._absences += [Absence(number, one.step + 1, last, rank) for rank, one in missed]
+        for rank, one in sorted(self.lost.items()):
+            # A rank may die after it has sent its gradients, and before it begins their step.
+            first = one.step + (2 if self._missed.get(rank) == one.step + 2 else 1)
+            if first <= last:
+                self._absences.append(Absence(number, first, last, rank))
 
     def _say(self, text: str) -> None:
         if text != self._said:
@@ -209,6 +213,7 @@ class Coordinator:
                     one = current[place].exits.get(rank, vanished)
                     exits[rank] = vanished if one.status is None else one
         for report in current.values():
+            self._missed = {**report.missed, **self._missed}
             exits |= {r: Exit(None, report.missed[r] - 1) for r in running & report.missed.keys()}
         self.lost = lost_ranks(exits, max(report.lacking_step for report in current.values()))
         return running
@@ -390,7 +395,7 @@ class Coordinator:
         for absence in self._absences:
             stretches.setdefault(absence[:3], []).append(absence.rank)
         return [
-            f"optimizer steps {first} to {last} of start {attempt} ran without {named(ranks)}, "
-            "whose samples were left out of the training"
+            f"optimizer {f'steps {first} to' if first < last else 'step'} {last} of start "
+            f"{attempt} ran without {named(ranks)}, whose samples were left out of the training"
             for (attempt, first, last), ranks in stretches.items()
         ]

@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import pathlib
+import signal
 import subprocess
 import sys
 
@@ -12,6 +13,7 @@ import tiers
 import torch
 import torch.distributed as dist
 from cluster import STAND_IN, wait_until
+from timing import pause
 
 from bench.bed import forked
 from bench.bed.ports import reserved_port
@@ -117,6 +119,28 @@ def test_sharded_state_restarts_at_once():
     log = launch(flags_for("file"), "--sharded", "--kill=1:13")
     assert "PeerFailed" in log and "restart at once" in log, log
     assert "the ranks resume from out/last.pt" in log and "ran without" not in log, log
+    check_weights()
+
+
+@pytest.mark.nightly
+def test_the_survivors_wait_until_a_late_launcher_has_seen_the_last_save_of_all_ranks():
+    flags = [*flags_for("file"), "--checkpoint-wait=0"]
+    command = [*RUN, "-n3", *flags, SCRIPT, "--hold=9", "--kill=1:13"]
+    with open("log", "w") as output:
+        launcher = forked.Popen(command, stderr=output)
+    try:
+        wait_until(lambda: 9 in steps(), 120, "step 9")
+        os.kill(launcher.pid, signal.SIGSTOP)
+        pathlib.Path("go").touch()
+        wait_until(pathlib.Path("killed").exists, 120, "the kill")
+        pause(2, "the launcher is late by the time of many steps")
+        assert steps()[-1] == 13
+        os.kill(launcher.pid, signal.SIGCONT)
+        status = launcher.wait(120)
+    finally:
+        launcher.kill()
+    log = pathlib.Path("log").read_text()
+    assert status == 0 and "ran without" not in log, log
     check_weights()
 
 

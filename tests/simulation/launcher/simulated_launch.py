@@ -101,9 +101,9 @@ class Process:
             yield
         return any(peer.calls < self.calls for peer in peers)
 
-    def _pause(self):
+    def _pause(self, is_news=False):
         table = self._node.table
-        if self.rank == 0 and table.wants_pauses:
+        if self.rank == 0 and (is_news or table.wants_pauses):
             table.pause()
             while table.is_paused:
                 yield
@@ -118,6 +118,7 @@ class Process:
             yield
         has_lacked = yield from self._collective()
         self._steps += 1
+        was_lacking = 0 < table.lacking_step(self.rank) == self._steps - 1
         if has_lacked:
             table.set_lacking_step(self.rank, self._steps)
         for peer in [one for one in self._peers.values() if one.calls < self.calls]:
@@ -125,6 +126,8 @@ class Process:
         if self._peers[0].calls < self.calls:
             self.end(143)
             yield
+        if has_lacked and not was_lacking:
+            yield from self._pause(is_news=True)
         table.set_tick(self.rank, 2 * self._steps)
         yield from self._pause()
 

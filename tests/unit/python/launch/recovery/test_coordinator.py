@@ -109,6 +109,17 @@ def test_the_survivors_train_on_while_a_node_is_away():
     assert coordinator.summary() == []
 
 
+@pytest.mark.parametrize(
+    ("missed", "lines"), [(14, ["optimizer step 14 of start 1 ran without rank 2"]), (15, [])]
+)
+def test_a_step_that_had_the_gradients_of_a_dying_rank_did_not_lack_it(missed, lines):
+    coordinator = begun()
+    seen = reports(coordinator, {2: Exit(KILLED, 13)}, step=15, lacking=15)
+    coordinator.look(1.0, seen | {0: seen[0]._replace(missed={2: missed})}, AT_CHECKPOINT)
+    coordinator.begin(2.0, "out/14", 1, 14)
+    assert [line.partition(",")[0] for line in coordinator.summary()] == lines
+
+
 def test_with_a_range_of_nodes_the_job_shrinks_and_grows_at_checkpoints():
     coordinator = begun(fewest_nodes=1)
     coordinator.look(0.0, reports(coordinator), Saves())
