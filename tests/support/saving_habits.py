@@ -20,6 +20,7 @@ HIDDEN = pathlib.Path("out/.papilio-recovery")
 NOTES = pathlib.Path("out/notes")
 RANK_FAULTS = ("kill", "exit", "error")
 LAUNCHER_FAULTS = ("sigterm", "power")
+STEPS_TO_PROTECT = 3  # after which a save must survive any fault, also where torchrun loses it
 
 
 class Fault(NamedTuple):
@@ -288,9 +289,7 @@ def follow_advice(plan, status, output, is_stuck, touch=id):
 class Promises:
     """Takes the events of a run in their order, and raises AssertionError."""
 
-    def __init__(self, plan, steps_to_protect=3):
-        """A save must survive any fault after so many steps, also where torchrun loses it."""
-        self._steps_to_protect = steps_to_protect
+    def __init__(self, plan):
         self.faults = 0
         self.starts = 0
         self.is_stuck = False  # the first save was cut off, which only the script has found out
@@ -336,7 +335,7 @@ class Promises:
             self._saved_by_survivors.add(value)
         elif kind == "step" and rank == 0:
             self._step, self._has_stepped, self._faults_without_step = value, True, 0
-            if self.is_intact and value >= self._saved[1] + self._steps_to_protect:
+            if self.is_intact and value >= self._saved[1] + STEPS_TO_PROTECT:
                 self._floor = max(self._floor, self._saved[0])
         elif kind == "ends":
             self._ended[rank] = value

@@ -5,8 +5,8 @@ As a script, it is a rank. The ranks append their events to one file.
 
 import argparse
 import fcntl
+import glob
 import json
-import math
 import os
 import pathlib
 import signal
@@ -19,10 +19,13 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "support"))
 import saving_habits
 import torch
 import torch.distributed as dist
-from saving_habits import NOTES, Promises, Script
+from saving_habits import HIDDEN, NOTES, STEPS_TO_PROTECT, Promises, Script
+
+from papilio._launch.recovery import files, journal
 
 EVENTS = pathlib.Path("events")
-STEP_TIME = 0.15  # seconds
+STEP_TIME = 0.15  # seconds, like the one below
+LONGEST_WAIT = 45.0
 
 
 def plan_of(seed):
@@ -31,6 +34,39 @@ def plan_of(seed):
 
 def events():
     return list(map(json.loads, EVENTS.read_text().split("\n")[:-1]))
+
+
+def last_save():
+    """The step of rank 0's finished save, and the steps since its end. It is None once a fault has
+    hit this start, or the next save has begun."""
+    found = None
+    is_intact = False
+    for rank, kind, value in events():
+        if kind == "fault" or (rank, kind) == (0, "begins"):
+            found, is_intact = None, kind != "fault"
+        elif (rank, kind) == (0, "saves"):
+            found = None
+        elif kind == "saved" and is_intact:
+            found = (value, 0)
+        elif (rank, kind) == (0, "step") and found:
+            found = (found[0], found[1] + 1)
+    return found
+
+
+def saves_of(plan, step, pattern):
+    paths = glob.glob(pattern)
+    return [path for path in paths if saving_habits.step_of(plan, path, plan.nproc) == step]
+
+
+def is_in_journal(plan, step):
+    texts = [path.read_text() for path in HIDDEN.glob("journal-*.json")]
+    entries = [entry for text in texts for entry in journal.decode(text).entries]
+    saves = map(files.files_of, saves_of(plan, step, plan.pattern))
+    return any(save.items() <= entry.files.items() for save in saves for entry in entries)
+
+
+def is_copied(plan, step):
+    return any("-draft/" not in path for path in saves_of(plan, step, f"{HIDDEN}/copy-*/*"))
 
 
 class Rank:
@@ -68,10 +104,22 @@ class Rank:
             os._exit(status)
         os.kill(os.getpid(), signal.SIGKILL)
 
+    def _await_launcher(self, has_done, steps):
+        """The promises count in steps, so a step lasts as long as a busy machine needs."""
+        deadline = time.monotonic() + LONGEST_WAIT
+        while self._rank == 0 and (save := last_save()) and save[1] >= steps:
+            if (is_done := has_done(self._plan, save[0])) or time.monotonic() > deadline:
+                return self._log(has_done.__name__, is_done)
+            time.sleep(0.01)  # poll: for the launcher
+        return None
+
     def _step(self):
         time.sleep(STEP_TIME)  # input: the duration of a step
+        self._await_launcher(is_in_journal, 0)
         self._model(torch.ones(2)).sum().backward()
         self._optimizer.step()
+        if self._plan.naming != "numbered" or self._plan.keep == 1:  # its next save destroys it
+            self._await_launcher(is_copied, STEPS_TO_PROTECT - 1)
 
     def _evaluate(self):
         with torch.no_grad():
@@ -102,13 +150,14 @@ def run(seed, start):
     NOTES.parent.mkdir()
     NOTES.write_text("mine")
     EVENTS.touch()
-    # On a busy machine, the launcher may need any number of steps for its copy.
-    promises, known = Promises(plan, steps_to_protect=math.inf), 0
+    promises, known = Promises(plan), 0
     print(plan)
     for _ in range(8):
         done = start([*command, __file__, str(seed)], capture_output=True, text=True, timeout=200)
         print(done.stderr, [event for event in events()[known:] if event[1] != "moment"])
         for event in events()[known:]:
+            assert event[1:] != ["is_in_journal", False], "the launcher has not noticed a save"
+            assert event[1:] != ["is_copied", False], "the launcher has not copied a save"
             promises.on_event(*event)
         known = len(events())
         promises.on_end(done.returncode, done.stderr)
