@@ -25,7 +25,7 @@ from papilio._launch.output import describe_exit, say
 from papilio._launch.processes import Processes
 from papilio._launch.recovery import flags
 from papilio._launch.recovery.coordinator import Limits
-from papilio._launch.recovery.disk import Disk
+from papilio._launch.recovery.disk import Disk, Superseded
 from papilio._launch.recovery.policy import Action, Policy
 from papilio._launch.recovery.supervisor import Supervisor
 from papilio._launch.recovery.watcher import Watcher
@@ -34,6 +34,7 @@ from papilio._launch.stopping import Stopping
 
 _LOOK = 0.25  # seconds that the launcher sleeps at most
 _LOOK_AS_SPARE = 0.05
+_LONGEST_LEASE = 15.0  # seconds; a scheduler may replace a node before --node-timeout
 
 
 def launch(options: argparse.Namespace, rendezvous: Rendezvous | InvitedJob) -> int:
@@ -44,9 +45,25 @@ def launch(options: argparse.Namespace, rendezvous: Rendezvous | InvitedJob) -> 
                 status = _wait_as_spare(rendezvous, processes, options.join_timeout)
                 if status is not None:
                     return status
-            with contextlib.suppress(Replaced):
+            try:
                 return Launcher(options, rendezvous, processes).run()
+            except Superseded as error:
+                assert isinstance(rendezvous, Rendezvous)
+                _await_replacement(rendezvous, processes, str(error))
+            except Replaced:
+                pass
             processes.children.clear()
+
+
+def _await_replacement(rendezvous: Rendezvous, processes: Processes, why: str) -> None:
+    """A successor that still runs will call. Raises CannotStart otherwise."""
+    say(why)
+    deadline = clock.now() + rendezvous.placement.node_timeout
+    while not rendezvous.is_spare:
+        if processes.signals.stops or clock.now() > deadline:
+            raise CannotStart("this node has been replaced; start it again as a spare node")
+        list(processes.inbox.take())
+        processes.await_event(_LOOK_AS_SPARE)
 
 
 def _wait_as_spare(rendezvous: Rendezvous, processes: Processes, timeout: float) -> int | None:
@@ -80,17 +97,20 @@ def _supervisor_for(
         node_wait=options.join_timeout,
         last_call=options.last_call,
     )
-    policy = Policy(clock.now(), name, rendezvous.place, limits, bool(rendezvous.generation))
+    generation = rendezvous.generation
+    policy = Policy(clock.now(), name, rendezvous.place, limits, bool(generation))
     watcher = None
     if options.checkpoints and rendezvous.place == 0:
         job = f"{placement.description} at {placement.address}:{placement.port}"
-        disk = Disk(options.checkpoints, job if placement.nodes > 1 else name)
+        disk = Disk(options.checkpoints, job if placement.nodes > 1 else name, generation)
         watcher = Watcher(options.checkpoints, disk, flags.names_checkpoint(options), say)
-    return Supervisor(policy, table, watcher, rendezvous, say)
+    lease = min(placement.node_timeout / 2, _LONGEST_LEASE) if placement.nodes > 1 else 0.0
+    return Supervisor(policy, table, watcher, rendezvous, say, lease=lease)
 
 
 class Launcher:
-    """Runs the ranks of one place. ``run()`` returns the exit status, or raises Replaced."""
+    """Runs the ranks of one place. ``run()`` returns the exit status. It raises Replaced, or
+    Superseded if the checkpoints' lock shows that first."""
 
     def __init__(
         self, options: argparse.Namespace, rendezvous: Rendezvous | InvitedJob, processes: Processes

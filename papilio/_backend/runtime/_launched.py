@@ -108,6 +108,24 @@ class _StepCounter:
     @torch._disable_dynamo
     def after_step(self, *_: Any) -> None:
         self._depth -= 1
+        self._await_lease()
+
+    def _await_lease(self) -> None:
+        """The launcher either renews it or kills this rank."""
+        while 0 < self._table.lease_end < _step_table.lease_clock() and self._rank == 0:
+            time.sleep(_POLL)
+
+    def guard_saves(self) -> None:
+        """A long evaluation may lie between a step and its save."""
+        original = torch.save
+
+        @functools.wraps(original)
+        def save(*args: Any, **kwargs: Any) -> None:
+            self._await_lease()
+            original(*args, **kwargs)
+
+        if self._rank == 0 and self._table.lease_end:
+            torch.save = save
 
     def _watch_backward_passes(self, optimizer: Any) -> None:
         """No rank can finish a step before this rank has the gradient of any one parameter."""
@@ -175,6 +193,7 @@ def _count_steps(path: str) -> None:
         )
     register_optimizer_step_pre_hook(counter.before_step)
     register_optimizer_step_post_hook(counter.after_step)
+    counter.guard_saves()
 
 
 def _has_own_ranks(path: str, size: int) -> bool:

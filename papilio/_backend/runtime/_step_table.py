@@ -5,19 +5,28 @@ during the next backward pass. It stays readable after the rank's death. The lau
 rank 0 pause at each tick, until it has looked at the script's checkpoints. Each rank also shows its
 last step whose collectives have lacked a rank, and which ranks have gone: a process may take many
 steps to end after it has left its group.
+
+On several nodes, the launcher gives rank 0 a *lease* on the checkpoints. It expires while the node
+is frozen, so a node that has been replaced meanwhile does not save over its successor's work.
 """
 
 import mmap
 import os
+import time
 
 from papilio import _native
 from papilio._backend.runtime._job_size import MAX_RANKS
 
 VARIABLE = "PAPILIO_STEPS"
-_WATCHES, _SIZE, _PAUSES, _REQUESTS, _ANSWERS, _TICKS = range(6)
+_WATCHES, _LEASE, _SIZE, _PAUSES, _REQUESTS, _ANSWERS, _TICKS = range(7)
 _LACKING = _TICKS + MAX_RANKS
 _MISSED = _LACKING + MAX_RANKS
 _BYTES = 8 * (_MISSED + MAX_RANKS)
+
+
+def lease_clock() -> float:
+    """Unlike ``time.monotonic()``, it goes on while the host is suspended."""
+    return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 class StepTable:
@@ -77,6 +86,15 @@ class StepTable:
     @property
     def watches_checkpoints(self) -> bool:
         return bool(self._cells[_WATCHES])
+
+    @property
+    def lease_end(self) -> float:
+        """On ``lease_clock()``. It is 0 if rank 0 needs no lease."""
+        return self._cells[_LEASE] / 1000
+
+    @lease_end.setter
+    def lease_end(self, seconds: float) -> None:
+        self._cells[_LEASE] = int(1000 * seconds)
 
     @property
     def wants_pauses(self) -> bool:

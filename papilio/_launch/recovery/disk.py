@@ -9,6 +9,7 @@ import fcntl
 import itertools
 import os
 import pathlib
+import re
 import secrets
 import shutil
 import tempfile
@@ -23,6 +24,10 @@ from papilio._launch.recovery.listing import Content, Files
 from papilio._launch.recovery.resume import Refusal
 
 _LINK = ".link"  # in a copy; it has the target of an original that was a symbolic link
+
+
+class Superseded(Exception):
+    """Another first node of this job has taken over the checkpoints."""
 
 
 def _link_or_copy(source: pathlib.Path, target: pathlib.Path) -> None:
@@ -52,13 +57,17 @@ def _mirror(
 
 
 class Disk:
-    """Call ``claim()`` before anything but the first three methods. It copies on a thread."""
+    """Call ``claim()`` before anything that writes. It copies on a thread."""
 
-    def __init__(self, pattern: str, job: str) -> None:
-        """``job`` is the same for a launcher that replaces this one, and for no other."""
+    def __init__(self, pattern: str, job: str, generation: int = 0) -> None:
+        """``job`` is the same for a launcher that replaces this one, and for no other. A spare
+        node that does so has a higher ``generation``."""
         self.kept = ""  # the name of the finished copy
         self._pattern = pattern
         self._job = job
+        self._generation = generation
+        self._has_predecessor = generation > 0
+        self._signature: bytes | None = None  # in the lock, as this launcher has found or left it
         self._home = pathlib.Path()
         self._key = ""  # jobs with other patterns may use the same folder
         self._lock: int | None = None
@@ -82,6 +91,10 @@ class Disk:
     def _journal(self) -> pathlib.Path:
         return self.folder / f"journal-{self._key}.json"
 
+    @property
+    def _lock_file(self) -> pathlib.Path:
+        return self.folder / f"lock-{self._key}"
+
     def _locate(self) -> None:
         """The folder lies in the last one that the pattern names literally."""
         parts = pathlib.Path(self._pattern).parts
@@ -94,12 +107,32 @@ class Disk:
         self._locate()
         return self._journal.exists()
 
+    def require_ownership(self) -> None:
+        """Raises Superseded if a successor has signed the lock since the first call. A frozen
+        launcher keeps the lock itself."""
+        if self._lock is None:
+            self._locate()
+        found = b""
+        with contextlib.suppress(OSError):
+            found = self._lock_file.read_bytes()
+        if self._signature is None:
+            self._signature = found
+        if found != self._signature and self._signer(found) >= self._generation:
+            raise Superseded(
+                f"another first node of this job has taken over {self._pattern}, so this one stops"
+            )
+
+    def _signer(self, signature: bytes) -> int:
+        """Returns the generation of its launcher, or -1 if that belongs to another job."""
+        found = re.fullmatch(rb"(\d+) \w+ (.*)", signature, re.DOTALL)
+        return int(found[1]) if found and found[2] == self._job.encode() else -1
+
     def claim(self) -> str | None:
         """Returns the journal, if there is one. Raises Refusal if another job has the folder."""
         self._locate()
         try:
             self.folder.mkdir(exist_ok=True)
-            self._lock = os.open(self.folder / f"lock-{self._key}", os.O_RDWR | os.O_CREAT, 0o666)
+            self._lock = os.open(self._lock_file, os.O_RDWR | os.O_CREAT, 0o666)
             self._take_lock(self._lock)
         except OSError as error:
             self._warn_of_journal(error)
@@ -111,17 +144,20 @@ class Disk:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            if os.pread(lock, 4096, 0) != self._job.encode():
+            if self._signer(os.pread(lock, 4096, 0)) < 0:
                 self._lock = None
                 os.close(lock)
                 raise Refusal(
                     f"another job is writing its checkpoints to {self._pattern}; stop it, or let "
                     "this one save elsewhere"
                 ) from None
+            self._has_predecessor = True
         except OSError:
-            return  # some network file systems have no locks
-        os.ftruncate(lock, 0)
-        os.pwrite(lock, self._job.encode(), 0)
+            pass  # some network file systems have no locks
+        self._signature = f"{self._generation} {secrets.token_hex(8)} {self._job}".encode()
+        os.pwrite(lock, self._signature, 0)
+        os.ftruncate(lock, len(self._signature))
+        os.fsync(lock)  # for the other hosts of a network file system
 
     def _warn(self, subject: str, text: str) -> None:
         if subject not in self._warned:
@@ -259,7 +295,8 @@ class Disk:
         if removes_journal:
             with contextlib.suppress(OSError):
                 self._journal.unlink(missing_ok=True)
-                (self.folder / f"lock-{self._key}").unlink(missing_ok=True)
+                if not self._has_predecessor:  # which may still wake up
+                    self._lock_file.unlink(missing_ok=True)
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from papilio._backend.runtime._notes import Note
 from papilio._backend.runtime._status import EXIT_CANNOT_START
-from papilio._backend.runtime._step_table import StepTable
+from papilio._backend.runtime._step_table import StepTable, lease_clock
 from papilio._launch.nodes.orders import Exit, Order, Phase, Report, Script
 from papilio._launch.preemption import Notice
 from papilio._launch.recovery.budget import Restart
@@ -45,8 +45,10 @@ class Supervisor:
         nodes: Nodes | None,
         say: Callable[[str], None],
         stopwatch: Callable[[], float] = time.monotonic,
+        lease: float = 0.0,
     ) -> None:
-        """Only a first node with --checkpoints has a watcher."""
+        """Only a first node with --checkpoints has a watcher. If another node could replace it,
+        ``lease`` has the seconds for which it trusts that none has."""
         self.policy = policy
         self.table = table
         self.stepped_at = 0.0  # when a rank of this node last began an optimizer step
@@ -54,6 +56,7 @@ class Supervisor:
         self._nodes = nodes
         self._say = say
         self._stopwatch = stopwatch
+        self._lease = lease
         self._step = 0
         self._listed_tick = -1
         self._listed_at = self._next_listing = self._listing_time = 0.0
@@ -137,8 +140,15 @@ class Supervisor:
             step, lacking_step, reports, order, saves, table.missed() if lacking_step else {}
         )
 
+    def _renew_lease(self) -> None:
+        now = lease_clock()
+        if self._watcher and self._lease and self.table.lease_end < now + 0.9 * self._lease:
+            self._watcher.require_ownership()
+            self.table.lease_end = now + self._lease
+
     def look(self, now: float, pids: list[int]) -> Action | None:
-        """``pids`` are those of the running ranks. Raises CannotStart."""
+        """``pids`` are those of the running ranks. Raises CannotStart and Superseded."""
+        self._renew_lease()
         policy, coordinator = self.policy, self.policy.coordinator
         action = policy.look(now, self._facts(now, self._saves(now, pids)))
         if action is Action.PREPARE:
@@ -202,6 +212,7 @@ class Supervisor:
         coordinator = self.policy.coordinator
         if coordinator is None:
             return
+        self._renew_lease()
         for line in coordinator.summary():
             self._say(line)
         if self._watcher is not None:

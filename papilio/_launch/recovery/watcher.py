@@ -31,6 +31,7 @@ class Watcher:
 
     def _open(self) -> None:
         disk = self._disk
+        disk.require_ownership()
         found = {path: disk.files_of(path) for path in disk.paths()}
         if not (any(found.values()) or disk.has_journal()):
             return
@@ -52,6 +53,11 @@ class Watcher:
             later = catalog.entries[catalog.entries.index(entry) :]
             if any(catalog.seen.get(one.path) for one in later):
                 disk.kept = entry.copy
+
+    def require_ownership(self) -> None:
+        """Raises Superseded."""
+        if self._has_begun:
+            self._disk.require_ownership()
 
     def _claim(self) -> Journal:
         text = self._disk.claim()

@@ -9,7 +9,9 @@ import sys
 import pytest
 import test_run_recovery as unmodified
 import tiers
+import torch
 from cluster import wait_until
+from timing import pause
 
 from bench.bed import forked
 from bench.bed.ports import reserved_port
@@ -162,6 +164,32 @@ def test_a_spare_replaces_a_node_of_an_unmodified_script(victim):
         assert not victim or "TCPStore" not in job.log(0) + job.log("a")
     assert unmodified.steps() == [*range(1, 14), *range(14 if victim else 11, 41)]
     unmodified.check_weights(lacking=7 * victim, absent=(1,), ranks=2)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(("step", "has_ended"), [(19, True), (20, False)])
+def test_a_replaced_first_node_that_wakes_up_does_not_save(step, has_ended, monkeypatch):
+    monkeypatch.setenv("PAPILIO_PATIENCE", "4")
+    flags = ["-n1", "--node-timeout=6", "--grace=2", *unmodified.flags_for("file")]
+    with Job(3, *flags, unmodified.SCRIPT, f"--freeze={step}", "--hold=40") as job:
+        job.start_spare("a")
+        wait_until(lambda: unmodified.steps()[-1:] == [40], 200, "the spare's last step")
+        if has_ended:
+            pathlib.Path("go").touch()
+            assert job.statuses(1, 2, "a") == {0}
+        launcher = job.launchers[0].pid
+        for pid in children(launcher):
+            os.kill(pid, signal.SIGCONT)
+        pause(3, "rank 0 wakes up before its launcher")
+        os.kill(launcher, signal.SIGCONT)
+        if has_ended:
+            assert job.statuses(0) == {69} and "has taken over out/last.pt" in job.log(0)
+        else:
+            job.await_line(0, "waits as a spare node")
+            pathlib.Path("go").touch()
+            assert job.statuses(0, 1, 2, "a") == {0}
+    assert torch.load("out/last.pt")["weight"].tolist() == [pytest.approx([40 / 3] * 3)]
+    unmodified.check_weights()
 
 
 @pytest.mark.nightly

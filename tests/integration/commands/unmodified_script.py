@@ -28,6 +28,7 @@ parser.add_argument("--resume")
 parser.add_argument("--kill", default="", help="RANK:STEP, in the first start")
 parser.add_argument("--kill-while-saving", type=int, help="rank 0, at this step")
 parser.add_argument("--hold", type=int, help="the step after which it waits for the file `go`")
+parser.add_argument("--freeze", type=int, help="the first node, before the save of this step")
 parser.add_argument("--fault", default="kill", help="what --kill does instead")
 parser.add_argument("--timeout", type=float, default=600)
 parser.add_argument("--every", type=int, default=10)
@@ -60,6 +61,13 @@ def die_once():
     with contextlib.suppress(FileExistsError):
         pathlib.Path("killed").touch(exist_ok=False)
         FAULTS[args.fault]()
+
+
+def freeze_node():
+    with contextlib.suppress(FileExistsError):
+        pathlib.Path("frozen").touch(exist_ok=False)
+        os.kill(os.getppid(), signal.SIGSTOP)
+        os.kill(os.getpid(), signal.SIGSTOP)
 
 
 def write(state, path, step):
@@ -139,6 +147,8 @@ for step in range(first + 1, args.steps + 1):
     if rank == 0:
         with open("steps", "a") as log:
             print(step, file=log)
+    if (rank, step) == (0, args.freeze):
+        freeze_node()
     if step % args.every == 0:
         save(step)
     dist.barrier(side_group)

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from papilio._launch.recovery.catalog import Ranks
-from papilio._launch.recovery.disk import Disk
+from papilio._launch.recovery.disk import Disk, Superseded
 from papilio._launch.recovery.resume import Refusal
 from papilio._launch.recovery.watcher import Watcher
 
@@ -22,8 +22,8 @@ def _in_own_folder(tmp_path, monkeypatch):
 
 
 class Launch:
-    def __init__(self, pattern, job="a", names_checkpoint=True):
-        self.disk = Disk(pattern, job)
+    def __init__(self, pattern, job="a", names_checkpoint=True, generation=0):
+        self.disk = Disk(pattern, job, generation)
         self.watcher = Watcher(pattern, self.disk, names_checkpoint, print)
         self.path = self.watcher.prepare(1, Ranks(), 0, False)
         self._tick = 0
@@ -50,6 +50,29 @@ def test_a_second_job_is_refused_but_a_successor_is_not():
         Launch("out/last.pt", job="b")
     first.disk.wait()
     assert Launch("out/last.pt").path == "out/last.pt"
+
+
+@pytest.mark.parametrize(("has_saved", "generation"), [(True, 0), (True, 7), (False, 7)])
+@pytest.mark.parametrize("has_finished", [True, False])
+def test_a_launcher_finds_out_that_it_has_a_successor(has_saved, generation, has_finished):
+    first = Launch("out/last.pt")
+    if has_saved:
+        torch.save(1, "out/last.pt")
+    first.train()
+    first.watcher.require_ownership()
+    second = Launch("out/last.pt", generation=generation)
+    torch.save(2, "out/last.pt")
+    second.train()
+    second.end(0) if has_finished else second.watcher.require_ownership()
+    with pytest.raises(Superseded):
+        first.watcher.require_ownership()
+
+
+def test_a_replaced_launcher_cannot_take_the_checkpoints_from_a_spare():
+    first, second = Launch("out/last.pt"), Launch("out/last.pt", generation=7)
+    torch.save(1, "out/last.pt")
+    first.train()
+    second.watcher.require_ownership()
 
 
 @pytest.mark.parametrize("has_ended", [True, False])
