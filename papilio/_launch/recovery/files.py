@@ -1,6 +1,7 @@
 """Looks at the files of a script's checkpoints."""
 
 import contextlib
+import fnmatch
 import functools
 import glob
 import json
@@ -85,15 +86,35 @@ def files_of(path: str) -> Files:
     return files
 
 
+def _matches_in(folder: str, pattern: str) -> dict[str, bool]:
+    """Whether each match is a link. Unlike ``glob``, it makes no system call for each one."""
+    if not glob.has_magic(pattern):
+        path = os.path.join(folder, pattern)
+        return {pattern: os.path.islink(path)} if os.path.lexists(path) else {}
+    visible = "" if pattern.startswith(".") else r"(?!\.)"
+    fits = re.compile(visible + fnmatch.translate(pattern)).match
+    with contextlib.suppress(OSError), os.scandir(folder or ".") as entries:
+        return {one.name: one.is_symlink() for one in entries if fits(one.name)}
+    return {}
+
+
 def find(pattern: str) -> list[str]:
-    """Brackets may also be a part of a name. A link to another match does not count."""
-    literal = pattern.replace("[", "[[]")
-    paths = {path for one in {pattern, literal} for path in glob.glob(one)}
-    paths = {path for path in paths if FOLDER not in path.split("/")}
-    if links := set(filter(os.path.islink, paths)):
-        targets = set(map(os.path.realpath, paths - links))
-        paths -= {link for link in links if os.path.realpath(link) in targets}
-    return sorted(paths)
+    """Brackets may also be a part of a name. A link to another match does not count. Rank 0 waits
+    for this function twice in each step after a loss, and there may be thousands of matches."""
+    targets: dict[str, str] = {}  # of the links
+    plain: dict[str, str] = {}  # the real paths of the others
+    for parent, last in map(os.path.split, {pattern, pattern.replace("[", "[[]")}):
+        for folder in glob.glob(parent) if parent else [""]:
+            prefix, real = os.path.join(folder, ""), os.path.join(os.path.realpath(folder), "")
+            found = {} if FOLDER in folder.split("/") else _matches_in(folder, last)
+            found.pop(FOLDER, None)
+            for name, is_link in found.items():
+                if is_link:
+                    targets[prefix + name] = os.path.realpath(prefix + name)
+                else:
+                    plain[prefix + name] = real + name
+    reals = set(plain.values())
+    return sorted([*plain, *(link for link, target in targets.items() if target not in reals)])
 
 
 def being_written(paths: Collection[str], pids: Iterable[int]) -> set[str]:

@@ -1,7 +1,9 @@
 """What the launcher reads from a checkpoint's files, and from its own flags."""
 
+import glob
 import json
 import os
+from unittest import mock
 
 import pytest
 import torch
@@ -89,6 +91,24 @@ def test_another_node_can_name_only_a_match_of_the_pattern():
     assert not flags.matches(None, "a")
     assert flags.matches("out/step_*", "out/.papilio-recovery/copy-1a-2b/step_1")
     assert not flags.matches("out/step_*", "out/.papilio-recovery/copy-1a-2b/../step_1")
+
+
+@pytest.mark.parametrize("pattern", ["*", ".*", "a/*", "*/step_?", "*/step_1", "b/*", "a/.*", "c"])
+def test_a_pattern_matches_as_in_a_shell(pattern, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for path in ("a/step_1", "a/step_22", "a/.hidden", ".d/step_1", f"a/{files.FOLDER}"):
+        os.makedirs(path)
+    os.symlink("nowhere", "c")
+    assert files.find(pattern) == sorted(p for p in glob.glob(pattern) if files.FOLDER not in p)
+
+
+def test_old_checkpoints_cost_no_system_call(tmp_path):
+    for number in range(200):
+        (tmp_path / f"step_{number}").mkdir()
+    (tmp_path / "step_last").symlink_to("step_199")
+    with mock.patch("os.lstat", wraps=os.lstat) as lstat:
+        assert len(files.find(f"{tmp_path}/step_*")) == 200
+    assert lstat.call_count < 50
 
 
 def test_brackets_may_be_literal_and_links_to_matches_do_not_count(tmp_path):
