@@ -90,6 +90,7 @@ class _StepCounter:
         if group is None or group.is_shut_down or group.calls == self._calls:
             return
         self._calls = group.calls
+        was_lacking = 0 < self._table.lacking_step(self._rank) == step - 1
         for report in group.reports(1):
             gone = {rank for rank, why in report.blamed.items() if why in _GONE}
             if gone or report.late or "unreachable" in report.blamed.values():
@@ -100,10 +101,31 @@ class _StepCounter:
             if 0 in gone and self._table.watches_checkpoints:
                 group.say("stops, because rank 0 is lost and all ranks must restart")
                 raise SystemExit(128 + signal.SIGTERM)
+        # The launcher must tell the saves of all ranks from those of the survivors.
+        if self._table.lacking_step(self._rank) == step and not was_lacking:
+            self._pause(is_news=self._table.watches_checkpoints)
 
     @torch._disable_dynamo
     def after_step(self, *_: Any) -> None:
         self._depth -= 1
+        self._await_lease()
+
+    def _await_lease(self) -> None:
+        """The launcher either renews it or kills this rank."""
+        while 0 < self._table.lease_end < _step_table.lease_clock() and self._rank == 0:
+            time.sleep(_POLL)
+
+    def guard_saves(self) -> None:
+        """A long evaluation may lie between a step and its save."""
+        original = torch.save
+
+        @functools.wraps(original)
+        def save(*args: Any, **kwargs: Any) -> None:
+            self._await_lease()
+            original(*args, **kwargs)
+
+        if self._rank == 0 and self._table.lease_end:
+            torch.save = save
 
     def _watch_backward_passes(self, optimizer: Any) -> None:
         """No rank can finish a step before this rank has the gradient of any one parameter."""
@@ -121,9 +143,9 @@ class _StepCounter:
             self._pause()
             self._table.set_tick(self._rank, 2 * self._steps + 1)
 
-    def _pause(self) -> None:
+    def _pause(self, is_news: bool = False) -> None:
         """The wait needs no limit, because a rank dies with its launcher."""
-        if self._rank == 0 and self._table.wants_pauses:
+        if self._rank == 0 and (is_news or self._table.wants_pauses):
             self._table.pause()
             _notes.tell(Note.PAUSED)
             while self._table.is_paused:
@@ -171,6 +193,7 @@ def _count_steps(path: str) -> None:
         )
     register_optimizer_step_pre_hook(counter.before_step)
     register_optimizer_step_post_hook(counter.after_step)
+    counter.guard_saves()
 
 
 def _has_own_ranks(path: str, size: int) -> bool:
