@@ -1,5 +1,7 @@
 #include "control/reach.hpp"
 
+#include <arpa/inet.h>
+
 #include <algorithm>
 #include <cstdlib>
 #include <stdexcept>
@@ -52,7 +54,8 @@ LocalAddress chosen(const std::string& wanted, const std::vector<LocalAddress>& 
     if (local.address == wanted) return local;
     if (local.interface == wanted) return stableFor(local, all);
     // The loopback interface lists only one of its many addresses.
-    if (local.address == "127.0.0.1" && wanted.starts_with("127.")) {
+    if (in_addr parsed{}; local.address == "127.0.0.1" && wanted.starts_with("127.") &&
+                          inet_pton(AF_INET, wanted.c_str(), &parsed) == 1) {
       return {local.interface, wanted, true};
     }
     known += (known.empty() ? "" : ", ") + local.interface + " (" + local.address + ")";

@@ -56,22 +56,9 @@ std::vector<Setting> rdmaSettingsFor(const std::vector<std::string>& chosen) {
 std::vector<Setting> settingsFor(const Config& config, const engine::Route& route) {
   const std::string segment = std::to_string(config.max_payload + 16 * 1024);
   std::vector<Setting> out{
-      {"TLS", "tcp"},
-      {"TCP_TX_SEG_SIZE", segment},
-      {"TCP_RX_SEG_SIZE", segment},
-      {"TCP_CONN_NB", "y"},
-      // These mark the connections as ours (own_sockets.hpp), so users cannot change them.
-      {.name = "TCP_SYN_CNT", .value = std::to_string(engine::kSynRetries), .fixed = true},
-      {.name = "TCP_KEEPIDLE", .value = std::to_string(tcp::kKeepaliveAfter) + "s", .fixed = true},
-      // UCX converts it to clock ticks and back, and rounds down.
-      {.name = "TCP_KEEPINTVL",
-       .value = std::to_string(engine::kKeepaliveEvery) + ".1s",
-       .fixed = true},
-      {.name = "TCP_KEEPCNT", .value = std::to_string(engine::kKeepalives), .fixed = true},
-      {"TCP_PUT_ENABLE", "n"},
-      {"TCP_MAX_NUM_EPS", "512"},
-      {"RNDV_THRESH", "inf"},
-      {"KEEPALIVE_INTERVAL", "inf"},
+      {"TLS", "tcp"},         {"TCP_TX_SEG_SIZE", segment},  {"TCP_RX_SEG_SIZE", segment},
+      {"TCP_CONN_NB", "y"},   {"TCP_PUT_ENABLE", "n"},       {"TCP_MAX_NUM_EPS", "512"},
+      {"RNDV_THRESH", "inf"}, {"KEEPALIVE_INTERVAL", "inf"},
   };
   out.push_back({.name = "NET_DEVICES",
                  .value = route.interface.empty() ? "all" : route.interface,
@@ -129,7 +116,16 @@ void requireDescriptors(std::size_t rdma_ports = 0) {
       std::to_string(needed) + " more are needed");
 }
 
-ContextPtr contextWith(const std::vector<Setting>& chosen, bool rendezvous = false) {
+ContextPtr contextWith(std::vector<Setting> chosen, bool rendezvous = false) {
+  // These mark a TCP connection as ours (own_sockets.hpp), so users cannot change them. UCX
+  // converts the interval to clock ticks and back, and rounds down.
+  for (const auto& [name, value] :
+       {std::pair{"TCP_SYN_CNT", std::to_string(engine::kSynRetries)},
+        {"TCP_KEEPIDLE", std::to_string(tcp::kKeepaliveAfter) + "s"},
+        {"TCP_KEEPINTVL", std::to_string(engine::kKeepaliveEvery) + ".1s"},
+        {"TCP_KEEPCNT", std::to_string(engine::kKeepalives)}}) {
+    chosen.push_back({.name = name, .value = value, .fixed = true});
+  }
   const tcp::Opening opening;
   loadLibrary();
   const SettingsPtr settings = settingsWith(chosen);
