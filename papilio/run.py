@@ -60,7 +60,9 @@ def main(arguments=None) -> int:
     if hasattr(sys.stdout, "reconfigure"):
         sys.stdout.reconfigure(errors="backslashreplace")  # ranks may print what the locale cannot
     _raise_descriptor_limit()
-    rendezvous = _invited_job(options) if placement is None else Rendezvous(placement)
+    rendezvous = (
+        _invited_job(options) if placement is None else Rendezvous(placement, options.last_call)
+    )
     try:
         with notices_ignored(), rendezvous:
             rendezvous.join(options.join_timeout)

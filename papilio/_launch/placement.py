@@ -27,7 +27,6 @@ class Placement:
     spare_nodes: int = 0  # their node ranks begin at ``nodes``
     node_timeout: float = NODE_TIMEOUT
     may_be_first: bool = True  # if the launchers assign the node ranks
-    last_call: float = 0.0  # seconds for which the first node waits for further ones
 
     @property
     def description(self) -> str:
@@ -99,8 +98,7 @@ def place(options: argparse.Namespace, environment: Mapping[str, str]) -> Placem
     """Flags override variables. Raises ValueError with a message for the user."""
     fewest, most = _node_range(options.nnodes or "1")
     fixed = _place_all(options, environment)
-    fewest = fewest if fewest < most else 0
-    return dataclasses.replace(fixed, fewest_nodes=fewest, last_call=options.last_call)
+    return dataclasses.replace(fixed, fewest_nodes=fewest if fewest < most else 0)
 
 
 def _place_all(options: argparse.Namespace, environment: Mapping[str, str]) -> Placement:

@@ -68,8 +68,10 @@ class Replaced(Exception):
 class Rendezvous(contextlib.ExitStack):
     """Call ``join()`` first. The store ends with the context."""
 
-    def __init__(self, placement: Placement) -> None:
+    def __init__(self, placement: Placement, last_call: float = 30.0) -> None:
+        """The first node waits ``last_call`` seconds for a further one."""
         super().__init__()
+        self._last_call = last_call
         self._placement = placement
         self._node_rank = placement.node_rank or 0
         self._store: dist.TCPStore | None = None
@@ -163,7 +165,7 @@ class Rendezvous(contextlib.ExitStack):
         if given:
             return given
         if self._store is not None:
-            return secret.issue(self._store, self._placement, timeout, self)
+            return secret.issue(self._store, self._placement, timeout, self._last_call, self)
         return secret.request(self.connect, self._placement, self._node_rank, timeout)
 
     def _meet_launchers(self, timeout: float) -> None:

@@ -58,9 +58,14 @@ class _Wait:
 
 
 def issue(
-    store: dist.Store, placement: Placement, timeout: float, launch: contextlib.ExitStack
+    store: dist.Store,
+    placement: Placement,
+    timeout: float,
+    last_call: float,
+    launch: contextlib.ExitStack,
 ) -> str:
-    """For the first node. Raises CannotStart."""
+    """For the first node, which issues it until ``last_call`` seconds pass without a request.
+    Raises CannotStart."""
     call = key_exchange.calls_to(store)
     issuer = key_exchange.Issuer(call, range(1, placement.nodes + placement.spare_nodes))
     issuer.offer()
@@ -72,7 +77,7 @@ def issue(
             wait.renew()
         if not missing or (len(missing) <= dispensable and wait.seconds > _SURVIVORS):
             secret = key_exchange.generate()
-            issuer.start(secret, lambda idle: bool(issuer.open_ranks) and idle < placement.last_call)
+            issuer.start(secret, lambda idle: bool(issuer.open_ranks) and idle < last_call)
             launch.callback(issuer.close)
             say(
                 "the nodes have agreed on a secret. A machine that joins later needs a copy of "

@@ -139,7 +139,8 @@ def test_flags_that_make_no_sense(placed, flags, variables, says, capsys):
 
 
 @pytest.mark.quick
-def test_a_second_node_needs_the_store_of_its_own_job(tmp_path, capsys):
+def test_a_second_node_needs_the_store_of_its_own_job(tmp_path, capsys, monkeypatch):
+    monkeypatch.setenv("PAPILIO_SECRET", "so that the first node does not wait")
     script, port = tmp_path / "script.py", reserved_port()
     names = ["RANK", "LOCAL_RANK", "WORLD_SIZE", "GROUP_RANK", "TORCHELASTIC_MAX_RESTARTS"]
     script.write_text(f"import os; print(*map(os.getenv, {names}))")

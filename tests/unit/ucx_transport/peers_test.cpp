@@ -229,10 +229,9 @@ TEST(Port, GarbageLeavesNoTraceAndTrafficGoesOn) {
     for (unsigned seed = 0; seed < 20; ++seed) {
       Stranger stranger(port);
       strangers.insert(stranger.port());
-      ASSERT_TRUE(pump({&a, &b}, [&] { return socketsTo({stranger.port()}) == 1; })) << "let in";
-      auto bytes = pattern(seed % 2 == 0 ? 100'000 : 8, seed);
-      if (bytes[0] == std::byte{'A'}) bytes[0] = std::byte{0};  // surely not UCX's magic
-      stranger.say(bytes);
+      const double refused = a.stat("rejected.secret");
+      stranger.say(pattern(seed % 2 == 0 ? 100'000 : 8, seed));
+      ASSERT_TRUE(pump({&a, &b}, [&] { return a.stat("rejected.secret") == refused + 1; }));
       const auto expected = b.seen.received + 1;
       ASSERT_TRUE(a.send(0, Bytes(64), Bytes(kSmall), next++));
       ASSERT_TRUE(pump({&a, &b}, [&] { return b.seen.received == expected; }));
