@@ -2,6 +2,7 @@
 
 import dataclasses
 
+from torch.distributed.fsdp import FSDPModule
 from torch.nn.functional import scaled_dot_product_attention
 
 from tests.compatibility.frameworks.titan import on_cpu  # noqa: F401
@@ -52,6 +53,18 @@ def debug_model(**degrees):
     config.optim.optimizer.optimizers[0].eps = 1e-5  # the default magnifies rounding errors
     config.optim.ema = EMA.Config(decays=[0.8])
     return config
+
+
+def sharded():
+    """For torchtitan's own script, in which FSDP would ask Gloo for the missing PREMUL_SUM."""
+    original = FSDPModule.set_gradient_divide_factor
+
+    def set_factor(unit, factor):
+        original(unit, factor)
+        unit.set_force_sum_reduction_for_comms(True)
+
+    FSDPModule.set_gradient_divide_factor = set_factor
+    return debug_model()
 
 
 def sharded_tensor():

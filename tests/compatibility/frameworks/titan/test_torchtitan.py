@@ -4,6 +4,7 @@ import json
 import os
 import pathlib
 import random
+import re
 import subprocess
 import sys
 import types
@@ -101,6 +102,18 @@ def test_a_replica_returns_after_a_kill(recipe, size, replica, tmp_path):
     assert len(readers[FAULTY_STEP + 1]) == len(readers[0]) / 2
     assert readers[-2] == readers[-1] == readers[0]
     compare_with_replay(tmp_path, recipe, size, records)
+
+
+def test_its_own_command_line_starts_with_only_the_name_of_the_launcher_changed(tmp_path):
+    """The flags are those of torchtitan's run_train.sh."""
+    write_assets(tmp_path)
+    flags = "--nproc_per_node=2 --rdzv_backend c10d --rdzv_endpoint=localhost:0"
+    flags += " --local-ranks-filter 0 --role rank --tee 3"
+    flags += f" -m torchtitan.train --module {RECIPES} --config sharded"
+    run(tmp_path, "-m", "papilio.run", *flags.split())
+    output = (tmp_path / "output").read_text()
+    assert re.search(rf"^\[rank0\]:.*step: +{STEPS} ", output, re.MULTILINE), output
+    assert "[rank1]:" not in output
 
 
 def test_the_job_resumes_after_all_replicas_have_died(tmp_path):
