@@ -2,6 +2,7 @@
 
 import argparse
 import contextlib
+import os
 import secrets
 import signal
 import time
@@ -163,6 +164,12 @@ class Launcher:
             raise CannotStart(
                 f"the first node resumes from {order.checkpoint!r}, which does not match this "
                 "node's --checkpoints; give all nodes the same flags"
+            )
+        if order.checkpoint and not os.path.exists(order.checkpoint):
+            say(
+                f"the first node resumes from {order.checkpoint}, which this node does not see. "
+                "Unless rank 0 sends its state to the others, their training begins anew; put the "
+                "checkpoints on storage that all nodes share"
             )
         counts = [child.restarts + 1 for child in self.children.values()]
         restarts = max([0, order.attempt.number - 1, *counts])

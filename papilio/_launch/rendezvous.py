@@ -178,6 +178,7 @@ class Rendezvous(contextlib.ExitStack):
         self._network.own_store = self._store
         self.callback(self._network.close)
         self.callback(self._add_condition, Condition.LEFT)
+        reported = False
         while place:
             self._require_same_secret()
             with self._places():
@@ -187,6 +188,11 @@ class Rendezvous(contextlib.ExitStack):
                     return
                 if places.silence > max(timeout, _SILENCE):
                     raise CannotStart("the first node does not answer; run the same Papilio on all")
+                if places.silence > _SILENCE and not reported:
+                    reported = True
+                    say(
+                        f"waiting up to {timeout:g} s for the first node; if it has ended, see its log"
+                    )
             time.sleep(_POLL / 4)
 
     def _require_same_secret(self) -> None:

@@ -116,16 +116,19 @@ class _StepCounter:
             time.sleep(_POLL)
 
     def guard_saves(self) -> None:
-        """A long evaluation may lie between a step and its save."""
+        """A long evaluation may lie between a step and its save. A script that saves faster than
+        the launcher copies would spoil every copy."""
         original = torch.save
 
         @functools.wraps(original)
         def save(*args: Any, **kwargs: Any) -> None:
+            while self._table.is_copying:
+                time.sleep(_POLL)
             self._await_lease()
             original(*args, **kwargs)
 
-        if self._rank == 0 and self._table.lease_end:
-            torch.save = save
+        if self._rank == 0 and self._table.watches_checkpoints:
+            torch.save = torch.serialization.save = save  # pickle finds it by the second name
 
     def _watch_backward_passes(self, optimizer: Any) -> None:
         """No rank can finish a step before this rank has the gradient of any one parameter."""

@@ -18,10 +18,11 @@ from papilio import _native, _proc
 from papilio._backend.runtime._job_size import MAX_RANKS
 
 VARIABLE = "PAPILIO_STEPS"
-_WATCHES, _LEASE, _SIZE, _PAUSES, _REQUESTS, _ANSWERS, _TICKS = range(7)
+_WATCHES, _LEASE, _COPY, _SIZE, _PAUSES, _REQUESTS, _ANSWERS, _TICKS = range(8)
 _LACKING = _TICKS + MAX_RANKS
 _MISSED = _LACKING + MAX_RANKS
 _BYTES = 8 * (_MISSED + MAX_RANKS)
+_COPY_NOTICE = 5.0  # seconds
 
 
 def lease_clock() -> float:
@@ -95,6 +96,15 @@ class StepTable:
     @lease_end.setter
     def lease_end(self, seconds: float) -> None:
         self._cells[_LEASE] = int(1000 * seconds)
+
+    @property
+    def is_copying(self) -> bool:
+        """Whether the launcher copies a checkpoint. It expires, because the launcher may stall."""
+        return lease_clock() < self._cells[_COPY] / 1000
+
+    @is_copying.setter
+    def is_copying(self, value: bool) -> None:
+        self._cells[_COPY] = int(1000 * (lease_clock() + _COPY_NOTICE)) if value else 0
 
     @property
     def wants_pauses(self) -> bool:

@@ -28,7 +28,7 @@ def _lacking(mark: str) -> CannotStart:
     return CannotStart(
         "the other nodes have a secret that this machine lacks. If they have PAPILIO_SECRET or "
         f"PAPILIO_SECRET_FILE, set the same here. Otherwise, copy secrets/{name} from their "
-        "PAPILIO_HOME (~/.local/state/papilio), and name the copy in PAPILIO_SECRET_FILE"
+        "PAPILIO_HOME (by default ~/.local/state/papilio), and name it in PAPILIO_SECRET_FILE"
     )
 
 

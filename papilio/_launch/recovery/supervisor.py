@@ -158,6 +158,7 @@ class Supervisor:
             self.stepped_at = now
         if self._watcher is not None and pids and policy.lost and action is not Action.START_ALL:
             self._watcher.protect(are_present=False)
+        self.table.is_copying = self._watcher is not None and self._watcher.is_copying
         if coordinator is not None and not policy.report.is_leaving:
             self.table.wants_pauses = coordinator.awaits_checkpoint
             if coordinator.order.phase is Phase.TERMINATE:

@@ -29,6 +29,10 @@ class Watcher:
         self._awaits_step = False  # the first one of all ranks, after a resume
         self._copied: listing.Files = {}  # the files of the latest attempt at a copy
 
+    @property
+    def is_copying(self) -> bool:
+        return self._disk.is_busy
+
     def _open(self) -> None:
         disk = self._disk
         disk.require_ownership()

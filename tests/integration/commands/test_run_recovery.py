@@ -314,3 +314,38 @@ def test_the_launcher_says_that_it_cannot_follow_ranks_that_the_script_starts(mo
 
 if __name__ == "__main__":
     torch.multiprocessing.spawn(spawned_rank, nprocs=2)
+
+
+SLOW_DISK = """
+import shutil, sys, time
+from papilio import run
+copy = shutil.copy2
+shutil.copy2 = lambda *paths: (time.sleep(3), copy(*paths))  # input: the speed of the disk
+sys.exit(run.main(sys.argv[1:]))
+"""
+FAST_SAVER = """
+import os, pickle, time, torch
+class Fault:
+    def __reduce__(self):
+        os._exit(9)
+torch.distributed.init_process_group("papilio")
+pickle.dumps(torch.save)  # as a pool of processes does
+first = torch.load("last.pt") if os.path.exists("last.pt") else 0
+print("begins at", first)
+optimizer = torch.optim.SGD([torch.zeros(1)], lr=1)
+for step in range(first + 1, 31):
+    time.sleep(0.1)  # input: the duration of a step
+    optimizer.step()
+    if step % 10 == 0:
+        torch.save(Fault() if (first, step) == (0, 30) else step, "last.pt")
+"""
+
+
+@pytest.mark.nightly
+def test_a_script_that_saves_faster_than_the_launcher_copies_keeps_its_last_checkpoint():
+    pathlib.Path("launcher.py").write_text(SLOW_DISK)
+    pathlib.Path("train.py").write_text(FAST_SAVER)
+    command = [sys.executable, "launcher.py", "--restarts=1", "--checkpoints=last.pt", "train.py"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=200)
+    assert done.returncode == 0 and "exit status 9" in done.stderr, done.stderr
+    assert "begins at 20" in done.stdout
