@@ -190,9 +190,7 @@ class Rendezvous(contextlib.ExitStack):
                     raise CannotStart("the first node does not answer; run the same Papilio on all")
                 if places.silence > _SILENCE and not reported:
                     reported = True
-                    say(
-                        f"waiting up to {timeout:g} s for the first node; if it has ended, see its log"
-                    )
+                    say(f"waiting up to {timeout:g} s for the first node; see its log")
             time.sleep(_POLL / 4)
 
     def _require_same_secret(self) -> None:
