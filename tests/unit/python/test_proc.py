@@ -44,7 +44,10 @@ def test_a_host_that_does_not_tell_has_no_limit(tmp_path):
     assert _proc.memory_with_swap(tmp_path) == (math.inf, math.inf)
 
 
-def test_a_process_from_its_start_to_its_end(tmp_path):
+def test_a_process_from_its_start_to_its_end(tmp_path, request):
+    # A shell lets its background jobs ignore SIGINT.
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    request.addfinalizer(lambda: signal.signal(signal.SIGINT, before))
     with (
         open(path := tmp_path / "output", "w") as output,
         subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=output) as child,
