@@ -96,14 +96,14 @@ def test_relays_feed_back_what_int2_rounds_off(net):
 import coded
 result = [coded.error_over_time(600_001, 100), papilio.last_report().algorithm]
 """
-    with Hosts(net, "host", codec="int2") as ranks:
+    with Hosts(net, "auto", codec="int2") as ranks:
         (error, algorithm), *others = ranks.run(source)
     assert others == [[error, algorithm]] * 3 and algorithm == "hierarchical" and error < 0.2
 
 
 def test_a_codec_on_top_halves_them_again(net):
     """The inputs are integers up to 64: their sums are exact in bf16."""
-    with Hosts(net, "host", codec="bf16") as ranks:
+    with Hosts(net, "auto", codec="bf16") as ranks:
         rounds(ranks, 2, salt=1)
         before = ranks.crossed()
         for answers in rounds(ranks, ROUNDS, salt=100):
@@ -177,7 +177,7 @@ def test_a_frozen_rank_costs_its_patience_once(net, victim):
 
 
 def test_other_operations_are_exact_too(net):
-    with Hosts(net, "host") as ranks:
+    with Hosts(net, "auto") as ranks:
         for op, dtype, numel in (
             ("avg", "float32", NUMEL),
             ("avg", "bfloat16", 100_003),
