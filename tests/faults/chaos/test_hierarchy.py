@@ -188,7 +188,7 @@ def test_other_operations_are_exact_too(net):
             for answer in answers:
                 assert answer["ok"], answer
                 assert answer["wrong"] == 0 and answer["report"]["outcome"] == "complete"
-        assert ranks.run("result = papilio.stats()['host']['rounds']['complete']") == [4] * 4
+        assert ranks.run("result = papilio.stats()['rounds']['complete']") == [4] * 4
 
 
 AVERAGE = """
