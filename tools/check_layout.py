@@ -104,7 +104,7 @@ LAYERS = [
     "_diloco_api",
     "_internet", "admission", "_internet.open",
     "_launch.clock", "_launch.preemption", "_launch.nodes",
-    "_launch.output", "_launch.placement", "_launch.nodes.secret",
+    "_launch.output", "_launch.placement", "_launch.nodes.waiting", "_launch.nodes.secret",
     "_launch.rendezvous", "_launch.recovery", "_launch",
     "_api", "__init__", "integrations._bittensor", "integrations", "bench", "bench.gpus",
     "doctor", "invite", "pardon", "revoke", "run", "scores", "top", "unbind",

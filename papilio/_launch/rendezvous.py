@@ -22,6 +22,7 @@ from papilio._launch.nodes import network, secret
 from papilio._launch.nodes.messages import Address, Condition
 from papilio._launch.nodes.orders import Order, Report
 from papilio._launch.nodes.rules import Places
+from papilio._launch.nodes.waiting import Wait
 from papilio._launch.output import say
 from papilio._launch.placement import Placement
 from papilio._membership.store import keys
@@ -320,23 +321,12 @@ class Rendezvous(contextlib.ExitStack):
 
     def _find_store(self, timeout: float) -> None:
         name = self._reserve_name() if self._placement.node_rank is None else None
-        began = clock.now()
-        reported = False
-        arrived = 0
+        wait, arrived = Wait(timeout), 0
         while awaited := self._register(name):
             if self._arrived > arrived:
                 arrived = self._arrived
-                began = clock.now()
-            waited = clock.now() - began
-            if waited > timeout:
-                raise CannotStart(
-                    f"timed out after {timeout:g} s of waiting for {awaited}; start all nodes with "
-                    "the same address and port, or raise --rdzv-conf timeout=SECONDS"
-                )
-            if waited > _SILENCE and not reported:
-                reported = True
-                say(f"waiting up to {timeout:g} s for {awaited}")
-            time.sleep(_POLL)
+                wait.renew()
+            wait.pause(awaited, _POLL)
 
     def _register(self, name: str | None) -> str | None:
         """Returns what this launcher still has to wait for."""

@@ -5,22 +5,19 @@ its secret again, so a launcher that starts later needs the copy on its machine.
 """
 
 import contextlib
-import time
 from collections.abc import Callable
 
 import torch.distributed as dist
 
 from papilio._backend.runtime._status import CannotStart
-from papilio._launch import clock
+from papilio._launch.nodes.waiting import Wait
 from papilio._launch.output import say
 from papilio._launch.placement import Placement
 from papilio._membership.store import key_exchange, keys
 from papilio._membership.store.client import Client, Unreachable
 
 _SPARES = f"{keys.LAUNCH}/spares"  # counts those that have asked for the secret
-_POLL = 0.05  # seconds, like the two below
-_SILENCE = 10.0  # before the launcher says what it waits for
-_SURVIVORS = 5.0  # in which the launchers of a running job reach a new store
+_SURVIVORS = 5.0  # seconds in which the launchers of a running job reach a new store
 
 
 def _lacking(mark: str) -> CannotStart:
@@ -30,31 +27,6 @@ def _lacking(mark: str) -> CannotStart:
         f"PAPILIO_SECRET_FILE, set the same here. Otherwise, copy secrets/{name} from their "
         "PAPILIO_HOME (by default ~/.local/state/papilio), and name it in PAPILIO_SECRET_FILE"
     )
-
-
-class _Wait:
-    def __init__(self, timeout: float) -> None:
-        self._timeout = timeout
-        self._began = clock.now()
-        self._has_said = False
-
-    def renew(self) -> None:
-        self._began = clock.now()
-
-    @property
-    def seconds(self) -> float:
-        return clock.now() - self._began
-
-    def pause(self, awaited: str) -> None:
-        if self.seconds > self._timeout:
-            raise CannotStart(
-                f"timed out after {self._timeout:g} s of waiting for {awaited}; start all nodes "
-                "with the same address and port, or raise --rdzv-conf timeout=SECONDS"
-            )
-        if self.seconds > _SILENCE and not self._has_said:
-            self._has_said = True
-            say(f"waiting up to {self._timeout:g} s for {awaited}")
-        time.sleep(_POLL)
 
 
 def issue(
@@ -69,7 +41,7 @@ def issue(
     call = key_exchange.calls_to(store)
     issuer = key_exchange.Issuer(call, range(1, placement.nodes + placement.spare_nodes))
     issuer.offer()
-    wait, missing = _Wait(timeout), set(range(1, placement.nodes))
+    wait, missing = Wait(timeout), set(range(1, placement.nodes))
     dispensable = placement.nodes - (placement.fewest_nodes or placement.nodes)
     while not (mark := key_exchange.text(call, key_exchange.FINGERPRINT)):
         if arrived := missing & issuer.applicants():
@@ -94,7 +66,7 @@ def issue(
 
 def request(connect: Callable[[], Client], placement: Placement, place: int, timeout: float) -> str:
     """For the other nodes, and for spares. Raises CannotStart."""
-    wait = _Wait(timeout)
+    wait = Wait(timeout)
     while True:
         with contextlib.suppress(Unreachable), connect() as client:
             is_spare = place >= placement.nodes
