@@ -49,7 +49,9 @@ RUNS = [
         program="bench/ddp.py",
     ),
     Run("goodput", "A day of faults", "", "goodput", "bench/goodput/day.py"),
+    Run("sharded", "A day of a sharded job", "--sharded", "goodput", "bench/goodput/day.py"),
     Run("state", "Saves, returns and resumes", "", program="bench/state_costs.py"),
+    Run("snapshots", "Snapshots", "", program="bench/snapshot_costs.py"),
     Run("scale", "Start time and memory", "", program="bench/scale.py"),
     Run("killed", "A rank is killed", _FAULTY + "-n 400 --fault crash@3:150", "timeline"),
     Run(

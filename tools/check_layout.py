@@ -95,8 +95,8 @@ LAYERS = [
     "_membership.invitations", "_membership.store", "_membership.links", "_membership.discovery",
     "_membership",
     "_ledger",
-    "_job.transfer", "_job.definition", "_job.data", "_job.checkpoints", "_job.checks",
-    "_job.audits", "_job.replicas", "_job.upkeep", "_job",
+    "_job.transfer", "_job.definition", "_job.data", "_job.checkpoints", "_job.snapshots",
+    "_job.checks", "_job.audits", "_job.replicas", "_job.upkeep", "_job",
     "_elastic",
     "_diloco", "_diloco.rules", "_diloco.model", "_diloco.rounds",
     "_miners", "_miners.rules", "_miners.transport", "_miners.replay", "_miners.validator",
@@ -134,7 +134,8 @@ PURE_MODULES = {f"papilio.{name}" for name in [
     "_launch.recovery.listing", "_launch.recovery.journal", "_launch.recovery.catalog",
     "_launch.recovery.resume", "_launch.hang_rules", "_launch.nodes.orders",
     "_launch.nodes.messages", "_launch.nodes.rules", "_job.upkeep.hang_rules",
-    "_job.checkpoints.write_rules", "_launch.preemption",
+    "_job.checkpoints.write_rules", "_launch.preemption", "_job.snapshots.rules",
+    "_job.snapshots.pace",
 ]}  # fmt: skip
 PURE_IMPORTS = {
     "bisect", "collections", "dataclasses", "enum", "functools", "itertools", "json", "math",

@@ -1,4 +1,4 @@
-"""Measures the goodput of four systems in one scripted day of faults. Needs root.
+"""Measures the goodput of several systems in one scripted day of faults. Needs root.
 
 Each system's result, records and output stay in a subfolder of --output-dir. The table and
 goodput.png show all results there that have the same settings. The exit status is 1 if a system has
@@ -12,6 +12,7 @@ import os
 import pathlib
 import shutil
 import sys
+from collections.abc import Collection
 
 import torch
 
@@ -22,7 +23,7 @@ from bench import tables  # noqa: E402
 from bench.goodput import accounts, checkpoints, replay, report  # noqa: E402
 from bench.goodput.cluster import Cluster  # noqa: E402
 from bench.goodput.plan import RANKS, Invalid, Settings  # noqa: E402
-from bench.goodput.systems import SYSTEMS, TORCHFT  # noqa: E402
+from bench.goodput.systems import REPLICATED, SHARDED, SYSTEMS, TORCHFT  # noqa: E402
 from papilio.bench import environment, hosts  # noqa: E402
 
 _FLAGS = {
@@ -56,16 +57,17 @@ def measure(name: str, settings: Settings, folder: pathlib.Path) -> None:
     (folder / "result.json").write_text(json.dumps(result))
 
 
-def show(settings: Settings, folder: pathlib.Path) -> None:
-    paths = {name: folder / name / "result.json" for name in SYSTEMS}
+def show(settings: Settings, folder: pathlib.Path, names: Collection[str]) -> None:
+    paths = {name: folder / name / "result.json" for name in names}
     stored = {name: json.loads(path.read_text()) for name, path in paths.items() if path.exists()}
     results = {name: day for name, day in stored.items() if day["settings"] == settings._asdict()}
     (folder / "bench.json").unlink(missing_ok=True)
     if not results:
         return
-    if len(results) == len(SYSTEMS) and settings == Settings():  # as the page describes it
+    if len(results) == len(names) and settings == Settings():  # as the page describes it
         versions = [path.stem.replace("-", " ") for path in TORCHFT.glob("torchft-*.dist-info")]
-        facts = results["attach"]["facts"]
+        versions = versions if "torchft" in names else []
+        facts = next(iter(results.values()))["facts"]
         place = ", ".join([f"{RANKS} ranks on {tables.processors(facts)}", *versions])
         tables.keep(folder, facts, place, report.table(results))
     else:
@@ -76,14 +78,21 @@ def show(settings: Settings, folder: pathlib.Path) -> None:
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", nargs="*", choices=SYSTEMS, default=list(SYSTEMS))
+    parser.add_argument("--only", nargs="*", choices=SYSTEMS)
+    parser.add_argument("--sharded", action="store_true", help="train one model with FSDP2")
     for name, default in Settings()._asdict().items():
         text = f"{_FLAGS[name]} ({default:g})"
         parser.add_argument(f"--{name}", type=type(default), default=default, help=text)
-    parser.add_argument(
-        "--output-dir", type=pathlib.Path, default=ROOT / "build/benchmarks/goodput"
-    )
+    parser.add_argument("--output-dir", type=pathlib.Path)
     options = parser.parse_args()
+    options.sharded |= bool(SHARDED.keys() & (options.only or ()))
+    options.systems = SHARDED if options.sharded else REPLICATED
+    if options.only is None:
+        options.only = list(options.systems)
+    if not options.systems.keys() >= set(options.only):
+        parser.error(f"a sharded day has the systems {', '.join(SHARDED)}")
+    default = ROOT / "build/benchmarks" / ("sharded" if options.sharded else "goodput")
+    options.output_dir = options.output_dir or default
     if min(options.width, options.day, options.wait) <= 0 or options.imports < 0:
         parser.error("--width, --day and --wait must be positive, and --imports at least 0")
     if options.timeout < 2 * options.wait:
@@ -107,7 +116,7 @@ def main() -> int:
         except (Invalid, OSError) as error:
             print(f"goodput: {error}; see {folder / name / 'output.txt'}", file=sys.stderr)
             status = 1
-    show(settings, folder)
+    show(settings, folder, options.systems)
     return status
 
 

@@ -8,6 +8,7 @@ SETTINGS_VARIABLE = "GOODPUT_SETTINGS"
 # Steps between checkpoints, near Young's optimum, sqrt(2 x cost of a save x time between faults).
 SAVE_FOR_EVERY_FAULT = 3
 SAVE_FOR_PREEMPTION = 8
+ASYNC_INTERVALS = (1, 2, 4)  # each has a day of its own
 
 
 class Invalid(Exception):

@@ -1,6 +1,12 @@
-"""The training with papilio.attach(), which deals the data, saves and skips bad batches."""
+"""The training with papilio.attach(), which deals the data, saves and skips bad batches.
+
+With --sharded, it uses FSDP2 instead of DDP.
+"""
+
+import sys
 
 import torch.distributed as dist
+from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
@@ -11,8 +17,11 @@ from bench.goodput import checkpoints, plan, workload
 def main() -> None:
     dist.init_process_group("papilio")
     model = workload.Model(dist.get_rank())
+    if "--sharded" in sys.argv:
+        replica = fully_shard(model, mesh=dist.init_device_mesh("cpu", (plan.RANKS,)))
+    else:
+        replica = DistributedDataParallel(model, gradient_as_bucket_view=True)
     optimizer = model.recorded_optimizer()
-    replica = DistributedDataParallel(model, gradient_as_bucket_view=True)
     job = papilio.attach(
         replica,
         optimizer,

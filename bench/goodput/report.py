@@ -21,6 +21,7 @@ def table(results: dict[str, dict]) -> list[list[str]]:
                 f"lost per {kind}": f"{seconds / kinds.count(kind):.1f} s"
                 for kind, seconds in result["lost"].items()
             },
+            "lost in all": f"{sum(result['lost'].values()):.0f} s",
             "difference from the replay": f"{result['error']:.0e}",
         }
     labels = next(iter(columns.values()))
@@ -31,9 +32,8 @@ def table(results: dict[str, dict]) -> list[list[str]]:
 def plot(results: dict[str, dict]) -> Figure:
     figure = Figure(figsize=(10, 0.7 + 1.6 * len(results)), layout="constrained")
     panels = figure.subplots(len(results), sharex=True, squeeze=False)[:, 0]
-    for axes, (name, result) in zip(panels, results.items(), strict=True):
+    for axes, colour, (name, result) in zip(panels, COLOURS, results.items(), strict=False):
         ends, seconds, counts = numpy.transpose(result["counted"])
-        colour = COLOURS[list(SYSTEMS).index(name)]
         axes.bar(ends, counts, -seconds, align="edge", color=colour, ec="white", lw=0.4)
         for at, kind in result["faults"]:
             top = RANKS + (0.8 if kind == "bad batch" else 0.2)  # It is close to the next fault.

@@ -1,11 +1,12 @@
-"""The command lines of the four systems, as arguments of ``python``."""
+"""The command lines of the systems, as arguments of ``python``."""
 
+import functools
 import pathlib
 from collections.abc import Callable
 from typing import NamedTuple
 
 from bench.goodput import checkpoints
-from bench.goodput.plan import RANKS, Settings
+from bench.goodput.plan import ASYNC_INTERVALS, RANKS, Settings
 
 FOLDER = pathlib.Path(__file__).resolve().parent
 TORCHFT = FOLDER.parents[1] / "build" / "peers" / "torchft"
@@ -17,6 +18,8 @@ COMMON_IMPORTS = (
     "papilio._launch.arguments",
     "papilio._launch.open_job",
     "papilio._launch.ranks",
+    "torch.distributed.checkpoint",
+    "torch.distributed.fsdp",
     "torch.distributed.run",
 )
 
@@ -61,6 +64,10 @@ def _attach(node: Node, settings: Settings) -> Command:
     return _papilio(node, settings, str(FOLDER / "rank_attach.py"))
 
 
+def _snapshots(node: Node, settings: Settings) -> Command:
+    return _papilio(node, settings, str(FOLDER / "rank_attach.py"), "--sharded")
+
+
 def _script(node: Node, settings: Settings) -> Command:
     flags = [
         "--backend=papilio",
@@ -80,7 +87,7 @@ def _torchft(node: Node, settings: Settings) -> Command:
     return [*_TORCHRUN, *flags, str(FOLDER / "rank_torchft.py")], variables
 
 
-def _torchrun(node: Node, settings: Settings) -> Command:
+def _torchrun(name: str, arguments: list[str], node: Node, settings: Settings) -> Command:
     flags = [
         f"--nnodes={RANKS}",
         f"--local-addr={node.address}",
@@ -89,7 +96,7 @@ def _torchrun(node: Node, settings: Settings) -> Command:
         f"--rdzv-id=day{node.allocation}",
         f"--rdzv-conf=is_host=0,keep_alive_interval=1,keep_alive_max_attempt={settings.timeout}",
     ]
-    script = [str(FOLDER / "rank_plain.py"), f"--timeout={settings.timeout}"]
+    script = [str(FOLDER / name), *arguments, f"--timeout={settings.timeout}"]
     # In a store that outlives a restart, Gloo would find the addresses of the earlier ranks.
     return [*_TORCHRUN, *flags, *script], {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
 
@@ -98,10 +105,22 @@ def service_command(name: str, address: str, settings: Settings) -> list[str]:
     return [str(FOLDER / "services.py"), name, address, str(_PORT), str(settings.timeout)]
 
 
-SYSTEMS = {
+def _under_torchrun(title: str, name: str, *arguments: str) -> System:
+    # After a failure, a surplus agent on the wait list makes the others restart again and again.
+    launcher = functools.partial(_torchrun, name, list(arguments))
+    return System(title, launcher, "rendezvous", spare_waits=False)
+
+
+REPLICATED = {
     "attach": System("Papilio, attach()", _attach),
     "script": System("Papilio, unmodified script", _script),
     "torchft": System("torchft", _torchft, "lighthouse", ("bench.goodput.with_torchft",)),
-    # After a failure, a surplus agent on the wait list makes the others restart again and again.
-    "torchrun": System("torchrun with checkpoints", _torchrun, "rendezvous", spare_waits=False),
+    "torchrun": _under_torchrun("torchrun with checkpoints", "rank_plain.py"),
 }
+SHARDED = {"snapshots": System("Papilio, attach()", _snapshots)} | {
+    f"async-{steps}": _under_torchrun(
+        f"torchrun, async_save() every {steps}", "rank_async.py", f"--every={steps}"
+    )
+    for steps in ASYNC_INTERVALS
+}
+SYSTEMS = REPLICATED | SHARDED

@@ -39,15 +39,20 @@ def loss_of(layers: torch.nn.ParameterList, samples: torch.Tensor) -> torch.Tens
     return torch.nn.functional.mse_loss(hidden, samples.flip(1))
 
 
+def whole(tensor: torch.Tensor) -> torch.Tensor:
+    """A collective if the tensor is sharded."""
+    return tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
+
+
 def digest(*tensors: torch.Tensor) -> str:
     state = hashlib.sha256()
     for tensor in tensors:
-        state.update(tensor.detach().numpy())
+        state.update(whole(tensor.detach()).numpy())
     return state.hexdigest()[:16]
 
 
 def has_finite_gradients(model: torch.nn.Module) -> bool:
-    return math.isfinite(sum(parameter.grad.sum() for parameter in model.parameters()))
+    return math.isfinite(whole(sum(parameter.grad.sum() for parameter in model.parameters())))
 
 
 class Model(torch.nn.Module):
@@ -109,13 +114,15 @@ class Model(torch.nn.Module):
 
     def _after_update(self, *_: object) -> None:
         if self.tally.grad is not None:
-            batches = self.tally.grad[:_END].nonzero().flatten().tolist()
+            tally = whole(self.tally.grad)
+            batches = tally[:_END].nonzero().flatten().tolist()
             states = {"before": self._before, "after": digest(self.tally)}
             seconds = time.monotonic() - self._step_began
             self.record("update", batches=batches, seconds=seconds, **states)
-            self.day_is_over = bool(self.tally.grad[_END])
+            self.day_is_over = bool(tally[_END])
 
     def hand_in(self, **fields: object) -> None:
+        weights = {name: whole(tensor) for name, tensor in self.layers.state_dict().items()}
         if self.rank == 0:
-            torch.save(self.layers.state_dict(), "final.pt")
+            torch.save(weights, "final.pt")
         self.record("end", state=digest(self.tally), weights=digest(*self.layers), **fields)

@@ -41,6 +41,7 @@ def attach(
     ledger: str | os.PathLike | None = None,
     compare: Mapping[str, Any] | None = None,
     replicas: Any = None,
+    snapshots: bool = True,
 ) -> Attachment:
     """Lets ranks of this training leave and return, and keeps their replicas equal.
 
@@ -76,7 +77,10 @@ def attach(
             stands for the content of that file or folder.
         replicas: which ranks hold one model together: the slice of a mesh whose groups hold equal
             tensors, such as ``mesh["replicate"]``, or a list with the ranks of each replica. With
-            None, each rank is a replica, or each row of a 2-D mesh of ``fully_shard()``.
+            None, each rank is a replica, or each row of a 2-D mesh of ``fully_shard()``. A model
+            that is divided among all ranks is one replica.
+        snapshots: whether a job with one replica keeps its latest steps in the memory of
+            ``papilio run --restarts``, so that a restart repeats at most two of them.
 
     Raises ValueError for parallelism that does not fit ``replicas`` and for a group that is
     attached already, and CheckpointError if the newest checkpoint cannot be loaded.
@@ -96,6 +100,7 @@ def attach(
         samples,
         ledger,
         compare,
+        snapshots,
     )
     optimizers = checked_optimizers(model, optimizer)
     require_attachable(group)

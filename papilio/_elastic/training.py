@@ -14,7 +14,7 @@ from papilio._elastic.outside_saves import OutsideSaves
 from papilio._elastic.schedules import Schedules
 from papilio._elastic.skipped_steps import SkippedSteps
 from papilio._elastic.stragglers import Stragglers
-from papilio._elastic.values import Values
+from papilio._elastic.values import PendingChanges, Values
 from papilio._job.audits.steps import Steps, Terms
 from papilio._job.checks.check import Check, why_replicas_may_differ
 from papilio._job.checks.gradients import Gradients, averages_after_backward
@@ -59,6 +59,7 @@ class SyncTraining:
         self.validation: Steps | None = None
         self.progress = Progress(job.position)
         self.values = Values(job)
+        job.snapshots.own_parts["changes"] = PendingChanges(self.values)
         self.schedules = Schedules(job)
         self.departures = Departures(job, self.loop.saver, lambda: self._per_rank.needs_everyone)
         if replicas := self._replicas:
@@ -92,9 +93,11 @@ class SyncTraining:
                 "the number of optimizers": len(self._replica.optimizers),
                 "the continuous check": "on" if self.gradients.measures else "off",
             }
+        if job.snapshots.is_possible:
+            job.definition.setup[Section.RULES]["snapshots"] = str(settings.snapshots)
         # A plain attach() in a cluster is no collective, and programs may rely on that.
         shared = (job.definition.invited, job.checkpoints, job.accounts, settings.compare, declared)
-        job.begin(waits=any(shared))
+        job.begin(waits=any(shared) or job.takes_snapshots)
         if declared and self.gradients.measures and job.membership.was_member:
             self._copies.begin()
         if self.validation and job.membership.was_member:
@@ -171,6 +174,8 @@ class SyncTraining:
         if membership.group.is_shut_down:
             return False
         self.prepare()
+        with self.job.goodput.spending("saving"):
+            self.job.snapshots.wait()
         self._pipelines.before_update()
         if self.validation and not loop.driven:
             raise RuntimeError(
@@ -218,6 +223,7 @@ class SyncTraining:
             contributors=self._replicas.averages.row() if self._replicas else None,
             batch=self.batch_check.row() if self._replicas else None,
             shards=self.progress.row(),
+            snapshots=self.job.snapshots.row() if timed else None,
             draw=self.validation.draw() if self.validation else 0,
             has_substitute=has_substitute,
             has_values=self.values.has_changes,
@@ -234,6 +240,8 @@ class SyncTraining:
         if not (verdict := self._decide(table, scaler)):
             return
         self.departures.on_requests([verdict.terminates])
+        if own.snapshots:
+            self.job.snapshots.on_rows(table.map(lambda one: one.snapshots).everyone)
         if timed:
             busy = {rank: one.busy for rank, one in table.validators.items()}
             stragglers.compare(busy | {membership.rank: own.busy})

@@ -112,3 +112,16 @@ class Values(MutableMapping):
 
     def __repr__(self) -> str:
         return repr(dict(self))
+
+
+class PendingChanges:
+    """The changes of this rank that the others have not seen, as a part of its snapshot."""
+
+    def __init__(self, values: Values) -> None:
+        self._values = values
+
+    def state_dict(self) -> Changes:
+        return dict(self._values._changes)
+
+    def load_state_dict(self, state: Changes) -> None:
+        self._values._changes = state

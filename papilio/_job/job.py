@@ -26,6 +26,7 @@ from papilio._job.definition.definition_rules import Section
 from papilio._job.place import Place, Stretch
 from papilio._job.schedule_watch import ScheduleWatch
 from papilio._job.settings import Settings
+from papilio._job.snapshots.snapshots import Snapshots
 from papilio._job.transfer.early import Prefetch
 from papilio._job.transfer.sync import synchronize
 from papilio._job.unit import SingleRank, Unit
@@ -115,12 +116,14 @@ class Job:
         self._own_states = own_states = OwnStates(membership, replica)
         self.checkpoints: Checkpoints | None = None
         self._resume: Resume | None = None
+        shelf = None
         if settings.checkpoint is not None:
             shelf = Shelf(pathlib.Path(settings.checkpoint).expanduser().absolute())
             self.checkpoints = Checkpoints(
                 membership, replica, definition, shelf, own_states, settings.keep
             )
             self._resume = Resume(membership, replica, definition, shelf, own_states)
+        self.snapshots = Snapshots(membership, replica, definition, shelf)
         self.prefetch: Prefetch | None = None  # fetches state before this rank joins
         self.unit: Unit = SingleRank()
         self.order: Order | None = None  # while job.batches() runs
@@ -154,6 +157,10 @@ class Job:
     def joined(self) -> bool:
         return self.membership.joined or self.follows
 
+    @property
+    def takes_snapshots(self) -> bool:
+        return self.settings.snapshots and self.snapshots.is_possible
+
     def open_accounts(self, measures_miners: bool = True) -> None:
         if self.settings.audit or self.settings.ledger is not None:
             path = self.settings.ledger
@@ -181,7 +188,10 @@ class Job:
             self.definition.establish(self.definition.setup)
         if trainer := companions.running_trainer(self.replica.optimizers):
             self.position.step = trainer.state.global_step  # it may have resumed
-        if self._resume:
+        has_resumed = self.takes_snapshots and self.snapshots.begin()
+        if self._resume and has_resumed:
+            _notes.tell(_notes.Note.CHECKPOINTS)
+        elif self._resume:
             self._resume.run()
         if self.accounts:
             self.accounts.begin()
@@ -205,6 +215,7 @@ class Job:
         if self.prefetch:
             self.prefetch.close()
         self.hangs.on_loop_end()
+        self.snapshots.close()
         self.termination.release()
         self.membership.close(well and not self.termination.has_left)
         if not self._is_closed:
@@ -238,6 +249,7 @@ class Job:
         late = self.replica.discover()
         if self._resume:
             self._resume.complete(late, before_step)
+        self.snapshots.on_prepared(bool(late), is_in_loop=before_step)
         self.membership.followers.discover()
         if self.membership.was_member:
             self.replica.restore_random()
@@ -264,7 +276,7 @@ class Job:
         self.hangs.on_step()
 
     def back_up(self) -> None:
-        if self.joined:
+        if self.joined and not self.membership.layout.is_one_replica:  # else nobody can rejoin
             self._own_states.back_up(self.local_steps)
 
     def synchronize(self, lacks: bool = False) -> None:
@@ -445,5 +457,6 @@ class Job:
                 )
             time.sleep(POLL)
         membership.on_finished()
+        self.snapshots.on_finished()
         _notes.tell(_notes.Note.FINISHED)
         membership.publish_progress(self.position.epoch)

@@ -153,10 +153,17 @@ class Loop:
         # After an epoch's last batch, the save waits for the end of the epoch's body. A job that
         # resumed in between would run an epoch without batches.
         order = self._order if self.running[0] != "steps" else None
-        if self.between_steps:
-            self.saver.review()
-        if self.between_steps and self.saver.due and not (order and order.exhausted()):
+        if not self.between_steps:
+            return
+        self.saver.review()
+        is_due, snapshots = self.saver.due, self._job.snapshots
+        if not (is_due or snapshots.is_due) or (order and order.exhausted()):
+            return
+        if is_due:
             self.saver.save_or_log(waits=False)
+        if snapshots.is_due and not self.saver.postpones():
+            with self._job.goodput.spending("saving"):
+                snapshots.take()
 
     def save(self, untrained: DataPosition | None = None) -> pathlib.Path | None:
         """A job resumes at the beginning of an iteration, so this picks the nearer one.

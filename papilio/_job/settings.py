@@ -36,6 +36,7 @@ class Settings:
     samples: int = 1
     ledger: Any = None
     compare: Mapping[str, Any] | None = None
+    snapshots: bool = False
 
     def checked(self) -> "Settings":
         folder, every, limit = self.checkpoint, self.save_every, self.norm_limit
@@ -47,6 +48,8 @@ class Settings:
             raise TypeError(f"papilio: ledger={self.ledger!r} must be the path of a file")
         if not isinstance(self.compare, Mapping | None):
             raise TypeError(f"papilio: compare={self.compare!r} must be a dict of names and values")
+        if not isinstance(self.snapshots, bool):
+            raise TypeError(f"papilio: snapshots={self.snapshots!r} must be True or False")
         return dataclasses.replace(
             self,
             wait=min(checked_number("wait", self.wait, 0), _YEAR),

@@ -7,7 +7,7 @@ import secrets
 import signal
 import time
 
-from papilio._backend.runtime import _step_table
+from papilio._backend.runtime import _snapshot_memory, _step_table
 from papilio._backend.runtime._notes import Note
 from papilio._backend.runtime._status import (
     EXIT_ALL_FAILED,
@@ -124,6 +124,7 @@ class Launcher:
         self._stopping = Stopping(processes, options.grace, isinstance(rendezvous, InvitedJob))
         self._rendezvous = rendezvous
         self._table = StepTable.create(watches_checkpoints=bool(options.checkpoints))
+        self._memory = _snapshot_memory.Memory()
         self._supervisor = _supervisor_for(options, rendezvous, self._table)
         self._policy = self._supervisor.policy
         self._cluster: Rendezvous | None = None  # if there are other nodes
@@ -153,6 +154,10 @@ class Launcher:
         if isinstance(self._rendezvous, Rendezvous):
             counts_steps = order.restarts or options.backend
             variables[_step_table.VARIABLE] = self._table.path if counts_steps else ""
+        variables[_snapshot_memory.VARIABLE] = ""
+        if isinstance(self._rendezvous, Rendezvous) and order.restarts:
+            ranks = self._policy.ranks
+            variables |= self._memory.variables_for(rank, ranks, len(order.places) * len(ranks))
         variables |= self._cluster.place_variables(order.places) if self._cluster else {}
         arguments = flags.resume_arguments(options, order.checkpoint)
         generation = self._cluster.generation if self._cluster else 0
@@ -350,6 +355,7 @@ class Launcher:
     def run(self) -> int:
         stops = self._signals.stops
         with contextlib.ExitStack() as stack:
+            stack.callback(self._memory.close)
             stack.callback(self._table.close)
             stack.callback(self._supervisor.close)
             stack.callback(self._processes.kill_all)

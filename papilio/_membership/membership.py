@@ -69,9 +69,9 @@ class Membership:
         self._applicant = _native.load().Applicant(group.settings, wait, meet)
         self._view = 0  # the newest one that this process has installed
         # A job of one replica may shard its model over this group.
-        group.train_alone(replicas=len(self.layout.replicas) > 1 or not self.layout.sharded)
+        group.train_alone(replicas=not self.layout.is_one_replica)
         group.keep(Membership, self)
-        _notes.tell_once(Note.RECOVERS)
+        _notes.tell_once(Note.ONE_REPLICA if self.layout.is_one_replica else Note.RECOVERS)
         self.watch.start()
 
     @property

@@ -42,20 +42,24 @@ def first_ruined(weights: Mapping[str, torch.Tensor]) -> str | None:
     return next((name for name, total in _sums(weights.items()) if not total < math.inf), None)
 
 
-def _first_with_nan(tensors: Iterable[tuple[str, torch.Tensor]]) -> str | None:
-    return next((name for name, total in _sums(tensors) if math.isnan(total)), None)
+def have_nan(tensors: Iterable[torch.Tensor]) -> bool:
+    return any(math.isnan(total) for _, total in _sums(("", tensor) for tensor in tensors))
+
+
+def moments_of(optimizers: Iterable) -> Iterator[torch.Tensor]:
+    """The tensors of their state, except for scalars."""
+    states = (state for optimizer in optimizers for state in optimizer.state.values())
+    values = (value for state in states if isinstance(state, dict) for value in state.values())
+    return (value for value in values if torch.is_tensor(value) and value.dim())
 
 
 def optimizers_have_nan(optimizers: Iterable) -> bool:
     """An infinite second moment only stops its weight, and optimizers train on with it."""
-    states = (state for optimizer in optimizers for state in optimizer.state.values())
-    values = (value for state in states if isinstance(state, dict) for value in state.values())
-    tensors = (("", value) for value in values if torch.is_tensor(value) and value.dim())
-    return _first_with_nan(tensors) is not None
+    return have_nan(moments_of(optimizers))
 
 
 def buffers_have_nan(model: torch.nn.Module) -> bool:
-    return _first_with_nan(model.named_buffers()) is not None
+    return have_nan(model.buffers())
 
 
 def reset_ruined_statistics(model: torch.nn.Module) -> bool:

@@ -3,6 +3,7 @@
 Counterparts are overwritten with each other's state, so a wrong grid would corrupt the model.
 """
 
+import math
 import sys
 from collections.abc import Iterator
 from typing import Any, NoReturn
@@ -91,10 +92,11 @@ def require_within_replica(model: Any, grid: Grid, job: str = "attach()") -> Non
             dtensors.require_replicas(parameter, grid.replica, name)
 
 
-def _hybrid_grid(model: Any, optimizers: list) -> Grid | None:
-    """The grid of a model that ``fully_shard()`` has put on one mesh (replicate, shard)."""
+def _fsdp_grid(model: Any, optimizers: list) -> Grid | None:
+    """The grid of a model that ``fully_shard()`` has put on one mesh, which is (replicate, shard)
+    or only shards."""
     meshes = fsdp.meshes(model)
-    if len(meshes) != 1 or (mesh := meshes[0]).ndim != 2:
+    if len(meshes) != 1 or (mesh := meshes[0]).ndim > 2:
         return None
     if mesh.size() != dist.get_world_size():
         return None
@@ -107,15 +109,28 @@ def _hybrid_grid(model: Any, optimizers: list) -> Grid | None:
             "fully_shard() on the root module, without ignored_params, before creating it; or "
             "average them yourself and pass replicas="
         )
-    return Grid(Layout(mesh.mesh.tolist()), mesh.get_group(1))
+    rows = mesh.mesh.reshape(-1, mesh.size(-1)).tolist()
+    return Grid(Layout(rows), mesh.get_group(mesh.ndim - 1))
+
+
+def _spans_all_ranks(model: Any) -> bool:
+    """Whether its stages and shards leave no ranks for a second replica."""
+    stages = max(map(len, _pipelines(model)), default=1)
+    splits = (math.prod(map(len, dtensors.splitting_ranks(p))) for p in model.parameters())
+    return 1 < stages * max(splits, default=1) == dist.get_world_size()
 
 
 def inferred_grid(model: Any, optimizers: list) -> Grid | None:
-    """The grid of a script that declares none. It is None if each rank holds the whole model."""
-    refuse_stages(model, "attach()")
-    if (grid := _hybrid_grid(model, optimizers)) is None:
-        refuse_undeclared(model, "attach()")
-    return grid
+    """The grid of a script that declares none. It is None if each rank holds the whole model.
+
+    With tensor or pipeline parallelism, it creates a process group.
+    """
+    if not stages_of(model) and (grid := _fsdp_grid(model, optimizers)):
+        return grid
+    if _spans_all_ranks(model):
+        return Grid.declared([list(range(dist.get_world_size()))])
+    refuse_undeclared(model, "attach()")
+    return None
 
 
 def require_averaged(model: Any, wrappers: list, grid: Grid | None, job: Group) -> None:

@@ -218,12 +218,18 @@ class Replica:
         """Call it after the first optimizer step. It names the state that cannot travel."""
         self.try_parts(self.parts())
 
-    def try_parts(self, parts: dict[str, Any]) -> None:
+    def why_not_resumable(self) -> str | None:
+        return self._obstacle(self.parts(runtime=False), resumes=True)
+
+    def _obstacle(self, parts: dict[str, Any], resumes: bool) -> str | None:
         state = self.snapshot(parts | self._named(self.per_rank))
         obstacles = trial.opaque(state)
-        if self.has_checkpoints:
+        if resumes:
             obstacles = itertools.chain(obstacles, trial.not_resumable(state, self._initial))
-        if (obstacle := next(obstacles, None)) is None:
+        return next(obstacles, None)
+
+    def try_parts(self, parts: dict[str, Any]) -> None:
+        if (obstacle := self._obstacle(parts, self.has_checkpoints)) is None:
             return
         if self.has_checkpoints or self.expects_joins:
             need = "resume from its checkpoints" if self.has_checkpoints else "admit new members"

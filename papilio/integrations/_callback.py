@@ -98,7 +98,7 @@ class AttachingCallback(_Callback):
         super().__init__(*others, **options)
         self._refuse(
             "PapilioCallback",
-            {"checkpoint", "save_every", "keep", "hook", "group"},
+            {"checkpoint", "save_every", "keep", "hook", "group", "snapshots"},
             "the framework owns the loop and the checkpoints",
         )
 
@@ -117,7 +117,8 @@ class AttachingCallback(_Callback):
                 "papilio: PapilioCallback does not support sharded models, because the framework "
                 "needs all ranks to save and evaluate them; use papilio.attach() in your own loop"
             )
-        self.job = papilio.attach(model, optimizers, *others, *self._others, **options)
+        others = [*others, *self._others]
+        self.job = papilio.attach(model, optimizers, *others, snapshots=False, **options)
         self.job._job.replica.runtime["framework"] = progress
         if self.job.joined:
             self.job.step = step

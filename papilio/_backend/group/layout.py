@@ -12,6 +12,7 @@ class Layout:
         self.replicas = replicas
         self.counterparts = [list(ranks) for ranks in zip(*replicas, strict=True)]  # by position
         self.sharded = len(self.counterparts) > 1
+        self.is_one_replica = self.sharded and len(replicas) == 1  # of several ranks
         self.replica_of = {rank: replica for replica in replicas for rank in replica}
 
     def position_of(self, rank: int) -> int:

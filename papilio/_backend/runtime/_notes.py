@@ -24,6 +24,7 @@ class Note(enum.Enum):
     REFUSED = "refused"  # it differs from the job, and would do so again after a restart
     FINISHED = "finished"  # it has the state with which the job has ended a loop
     RECOVERS = "recovers"  # the script handles lost ranks itself, for example with attach()
+    ONE_REPLICA = "one replica"  # its job needs all ranks, and resumes by itself
     OTHER_BACKEND = "other backend"  # its default group does not survive the loss of a rank
     OWN_RANKS = "own ranks"  # its default group has other ranks than those of the launcher
     PAUSED = "paused"  # it waits for the launcher; see _step_table.py
@@ -59,6 +60,11 @@ def tell_once(note: Note) -> None:
 
 def has_told(note: Note) -> bool:
     return note in _told
+
+
+def has_job() -> bool:
+    """Whether the script itself looks after hangs and saves."""
+    return has_told(Note.RECOVERS) or has_told(Note.ONE_REPLICA)
 
 
 class Inbox(socket.socket):

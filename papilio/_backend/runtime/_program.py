@@ -22,7 +22,7 @@ from torch.optim.optimizer import (
 )
 
 from papilio import _environment, _native
-from papilio._backend.runtime import _batch_norm
+from papilio._backend.runtime import _batch_norm, _notes
 from papilio._errors import PeerFailed
 from papilio._options import log
 
@@ -135,6 +135,8 @@ def _script_line() -> str:
 
 def _advise(group: str, op: str, is_broadcast: bool, reason: str) -> None:
     if dist.get_rank() != 0 or is_managed or (is_broadcast and names_leader):
+        return
+    if _notes.has_told(_notes.Note.ONE_REPLICA):  # it never runs without a rank
         return
     lost, remedy = "a rank", "Divide the work among the ranks of papilio.live_group()"
     if is_broadcast:

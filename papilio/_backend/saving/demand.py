@@ -11,7 +11,6 @@ from typing import Any
 
 from papilio._backend.group.group import Group
 from papilio._backend.runtime import _notes, _step_table
-from papilio._backend.runtime._notes import Note
 from papilio._backend.runtime._step_table import StepTable
 from papilio._backend.saving.rules import Row, Schedule
 
@@ -62,7 +61,7 @@ def _table() -> StepTable | None:
 def take_charge(world_size: int) -> Group | None:
     """Returns None if a job saves by itself, or if the framework does not train on all ranks."""
     group = Group.if_papilio()
-    if group is None or group.size != world_size or _notes.has_told(Note.RECOVERS):
+    if group is None or group.size != world_size or _notes.has_job():
         return None
     sigterm.catch()
     return group

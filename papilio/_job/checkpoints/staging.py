@@ -1,6 +1,7 @@
 """The host memory from which a rank writes its shards while the training continues."""
 
-from collections.abc import Sequence
+import itertools
+from collections.abc import Iterable, Sequence
 
 import numpy as np
 import torch
@@ -14,11 +15,26 @@ _ALIGNMENT = 64  # bytes
 _RESERVE = 1 << 20  # bytes, because the per-rank state varies from save to save
 
 
-def _room_for(shard: Shard) -> int:
-    return shard.values.nbytes + -shard.values.nbytes % _ALIGNMENT
+def _room_for(tensor: torch.Tensor) -> int:
+    return tensor.nbytes + -tensor.nbytes % _ALIGNMENT
 
 
-def _copy(target: torch.Tensor, source: torch.Tensor) -> None:
+def size_of(tensors: Iterable[torch.Tensor]) -> int:
+    """Of a buffer for their copies."""
+    return sum(map(_room_for, tensors))
+
+
+def offsets_of(tensors: Iterable[torch.Tensor]) -> list[int]:
+    """Where each copy begins in that buffer."""
+    return [0, *itertools.accumulate(map(_room_for, tensors))][:-1]
+
+
+def view_at(buffer: torch.Tensor, offset: int, like: torch.Tensor) -> torch.Tensor:
+    return buffer[offset : offset + like.nbytes].view(like.dtype).view(like.shape)
+
+
+def copy(target: torch.Tensor, source: torch.Tensor) -> None:
+    """From a GPU, it runs on the current stream."""
     is_raw = source.is_contiguous() and not (source.is_conj() or source.is_neg())
     if source.is_cpu and is_raw and torch.get_num_threads() == 1:
         np.copyto(bytes_of(target).numpy(), bytes_of(source).numpy())  # faster than torch's loop
@@ -40,7 +56,8 @@ class Staging:
 
         Returns False if that needs more than ``allowance`` bytes of further memory.
         """
-        size = sum(map(_room_for, shards))
+        sources = [shard.values for shard in shards]
+        size = size_of(sources)
         gpus = {shard.values.device for shard in shards if shard.values.is_cuda}
         if self._buffer is None or len(self._buffer) < size:
             held = 0 if self._buffer is None else len(self._buffer)
@@ -51,14 +68,10 @@ class Staging:
                 self._buffer = memory.host_buffer(size + _RESERVE, next(iter(gpus), None))
             except (OSError, MemoryError):
                 return False
-        offset = 0
-        for shard in shards:
-            source = shard.values
-            room = self._buffer[offset : offset + source.nbytes]
-            shard.values = room.view(source.dtype).view(source.shape)
-            _copy(shard.values, source)
+        for shard, source, offset in zip(shards, sources, offsets_of(sources), strict=True):
+            shard.values = view_at(self._buffer, offset, source)
+            copy(shard.values, source)
             _progress.advance("copying the state for a checkpoint")
-            offset += _room_for(shard)
         for gpu in gpus:
             torch.cuda.current_stream(gpu).synchronize()
         return True

@@ -39,7 +39,7 @@ class Shard:
 class _Piece(NamedTuple):
     corner: list[int]
     shape: list[int]
-    file: str
+    file: str  # empty in a snapshot, which is a single file
     archive: list[int]  # its offset and length
     offset: int  # of the values
     checksum: int
@@ -112,17 +112,33 @@ def _append(file: BinaryIO, name: str, values: torch.Tensor, corner: Sequence[in
     return _Piece([*corner], [*values.shape], name, extent, start + len(archive.head), checksum)
 
 
-def write(
-    folder: pathlib.Path, position: int, shards: Sequence[Shard], advance: Callable[[], None]
-) -> Index:
-    """Calls ``advance`` after each piece and each flush."""
+def _divide(shards: Iterable[Shard]) -> tuple[Index, list[tuple[str, torch.Tensor, Sequence[int]]]]:
+    """Returns an index without pieces, and the name, the values and the corner of each piece."""
     index: Index = {}
-    queue = []
+    parts = []
     for shard in shards:
         entry = {"names": shard.names, "dtype": str(shard.values.dtype), "shape": [*shard.shape]}
         index[shard.names[0]] = {**entry, "pieces": []}
         if shard.values.numel() or not math.prod(shard.shape):
-            queue += [(shard.names[0], *part) for part in _split(shard.values, shard.corner)]
+            parts += [(shard.names[0], *part) for part in _split(shard.values, shard.corner)]
+    return index, parts
+
+
+def index_in_place(shards: Iterable[Shard], buffer: torch.Tensor, start: int) -> Index:
+    """For contiguous shards within ``buffer``, which maps one file from the offset ``start``."""
+    index, parts = _divide(shards)
+    for name, values, corner in parts:
+        offset = start + (values.data_ptr() - buffer.data_ptr() if values.numel() else 0)
+        piece = _Piece([*corner], [*values.shape], "", [], offset, _checksum(values))
+        index[name]["pieces"].append(piece)
+    return index
+
+
+def write(
+    folder: pathlib.Path, position: int, shards: Sequence[Shard], advance: Callable[[], None]
+) -> Index:
+    """Calls ``advance`` after each piece and each flush."""
+    index, queue = _divide(shards)
     queue.reverse()
     count = 0
     while queue:
@@ -186,7 +202,7 @@ def torch_metadata(index: Index) -> bytes:
 class _Reader:
     def __init__(self, folder: pathlib.Path) -> None:
         self._folder = folder
-        self._name = ""
+        self._name: str | None = None
         self._file: Any = None
         self._scratch = torch.empty(0, dtype=torch.uint8, device="cpu")
 
@@ -201,7 +217,7 @@ class _Reader:
             self._file = open(self._folder / os.path.basename(piece.file), "rb")  # noqa: SIM115
         self._file.seek(piece.offset)
         if self._file.readinto(data.numpy()) != len(data) or _checksum(data) != piece.checksum:
-            raise ValueError(f"the contents of {piece.file} do not match their checksum")
+            raise ValueError(f"the contents of {piece.file or 'a piece'} do not match their checksum")
         _progress.advance("reading a checkpoint")
 
     def read(self, shard: Shard, piece: _Piece) -> None:
@@ -227,6 +243,21 @@ class _Reader:
             self._scratch = self._scratch.new_empty(size)
         self._fill(self._scratch[:size], piece)
         target.copy_(self._scratch[:size].view(target.dtype).view(piece.shape)[tuple(in_piece)])
+
+
+def in_place(index: Index, buffer: torch.Tensor, start: int) -> dict[str, torch.Tensor]:
+    """The reverse of ``index_in_place()``. Raises ValueError if a piece is corrupted."""
+    tensors = {}
+    for name, entry in index.items():
+        dtype, pieces = tree.dtype_named(entry["dtype"]), _pieces(entry)
+        for piece in pieces:
+            data = buffer[piece.offset - start :][: math.prod(piece.shape) * dtype.itemsize]
+            if _checksum(data) != piece.checksum:
+                raise ValueError(f"the contents of {name} do not match their checksum")
+            _progress.advance("verifying a snapshot")
+        data = buffer[pieces[0].offset - start :][: math.prod(entry["shape"]) * dtype.itemsize]
+        tensors[name] = data.view(dtype).view(entry["shape"])
+    return tensors
 
 
 def read(folder: pathlib.Path, index: Index, tensors: Mapping[str, torch.Tensor]) -> None:

@@ -26,6 +26,7 @@ class Report(NamedTuple):
     contributors: Contributors | None = None
     batch: tuple | None = None
     shards: list[float] | None = None
+    snapshots: tuple | None = None
     busy: float = 0  # seconds
     draw: float = 0  # decides whether the step is audited
     has_substitute: bool = False  # in its loss

@@ -8,7 +8,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 
 from papilio._backend.group.group import Group
-from papilio._backend.runtime import _supervisor
+from papilio._backend.runtime import _notes, _supervisor
 from papilio._membership.discovery.discovery import Discovery, connect
 from papilio._membership.membership import Membership
 
@@ -18,6 +18,11 @@ _PRESENT = ("self", "live", "blacklisted", "joining")
 
 
 def drop_out_message(rank: int, replica: list[int], why: str) -> str:
+    if _notes.has_told(_notes.Note.ONE_REPLICA):
+        return (
+            f"papilio: rank {rank} cannot continue, because {why}, and all ranks hold the model "
+            "together. Restart all of them, as `papilio run --restarts K` does"
+        )
     return (
         f"papilio: rank {rank} drops out with its replica (ranks {replica}), because {why}. "
         "Restart all of these ranks, as `papilio run --restarts K` does; they then get their "

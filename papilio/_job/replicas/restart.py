@@ -11,6 +11,7 @@ import contextlib
 import functools
 import time
 import zlib
+from typing import Any
 
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import _world
@@ -135,14 +136,20 @@ def connect_replica(world: Group, grid: Grid, wait: float) -> list[dist.ProcessG
     ]
     if world.is_alone and not world.generation:
         _meet(world, grid.replica, wait)
+    if grid.layout.is_one_replica:  # a mesh with one dimension uses the default group
+        _mark_as_sharded(dist.group.WORLD)
     for process_group in inner:
         if (group := Group.if_papilio(process_group)) is None:
             continue
-        if not group.holds_shards:
-            process_group._set_group_desc(f"{process_group.group_desc}_shard")
+        _mark_as_sharded(process_group)
         if group.is_alone:
             _rebuild(process_group, _meet(world, grid.replica, wait))
     return inner
+
+
+def _mark_as_sharded(process_group: Any) -> None:
+    if not Group.of(process_group).holds_shards:
+        process_group._set_group_desc(f"{process_group.group_desc}_shard")
 
 
 def _rebuild(process_group: dist.ProcessGroup, meeting: _Meeting) -> None:

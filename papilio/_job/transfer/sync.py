@@ -42,7 +42,8 @@ def synchronize(
     replica.reshard()
     layout = membership.layout
     shard = layout.replica_of[membership.rank].index(membership.rank)
-    digest = LACKS if lacks else replica.digest()
+    has_copies = len(layout.replicas) > 1
+    digest = LACKS if lacks else replica.digest() if has_copies else 0
     damage = None
     doubt = Doubt.SUSPECT if is_suspect else Doubt.NONE
     failures, received = 0, False

@@ -10,7 +10,7 @@ from papilio._launch.nodes.orders import Order, Report, parse_order, parse_repor
 
 Address = tuple[str, int]  # of a store
 MOST_SPARES = 16  # that a message lists
-_VERSION = 2
+_VERSION = 3
 
 
 class Condition(enum.IntFlag):

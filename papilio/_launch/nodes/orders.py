@@ -13,7 +13,8 @@ class Script(enum.IntEnum):
 
     PLAIN = 0  # its survivors continue, but a restarted rank cannot join them
     OTHER_BACKEND = 1  # its survivors cannot continue either
-    RECOVERS = 2  # it has created a job, so single ranks restart
+    ONE_REPLICA = 2  # it has created a job that needs all ranks, and that keeps its nodes
+    RECOVERS = 3  # it has created a job, so single ranks restart
 
 
 class Exit(NamedTuple):

@@ -1,6 +1,6 @@
 """The first node's part of the restart policy: when all ranks restart, and on which nodes.
 
-The rules are pure. They rest once the script has created a job, whose ranks restart one by one.
+The rules are pure. They rest once the script has created a job whose ranks restart one by one.
 """
 
 from collections.abc import Collection, Mapping
@@ -179,10 +179,12 @@ class Coordinator:
             self._finish(now, has_ended, bool(running))
         elif order.is_leaving:
             self._leave(now, saves)
+        elif self.lost and script is Script.ONE_REPLICA:
+            self._restart_replica(now, is_saving=len(staying) < len(heard))
         elif self.lost:
             has_enough_nodes = len(current) + len(newcomers) >= self._limits.fewest_nodes
             self._recover(now, [] if has_enough_nodes else silent, has_ended, saves)
-        elif newcomers:
+        elif newcomers and script is not Script.ONE_REPLICA:
             self._grow(now, newcomers[0], saves)
 
     def _is_foreign(self, report: Report) -> bool:
@@ -294,6 +296,16 @@ class Coordinator:
             self._note_absences(self.step - 1 if phase is Phase.KILL else 0)
             self._give_up(now, phase, f"{cause} and no restart is left, so the job ends")
 
+    def _restart_replica(self, now: float, is_saving: bool) -> None:
+        """The survivors have nothing to save, and NCCL would let them wait for the lost ranks.
+        But they all write a checkpoint with a node that has got SIGTERM."""
+        lost = f"{named(self.lost)} {'are' if len(self.lost) > 1 else 'is'} lost"
+        if self._may_restart:
+            phase = Phase.TERMINATE if is_saving else Phase.KILL
+            self._restart(now, phase, f"{lost}, so all ranks restart: they hold one model together")
+        else:
+            self._give_up(now, Phase.TERMINATE, f"{lost} and no restart is left, so the job ends")
+
     def _grow(self, now: float, place: int, saves: Saves) -> None:
         """A further node uses up no restart."""
         news = f"node {place} has arrived"
@@ -327,7 +339,9 @@ class Coordinator:
         return Phase.TERMINATE, cause
 
     def _restart(self, now: float, phase: Phase, text: str) -> None:
-        status = max((one.status or 0 for one in self.lost.values()), default=0)
+        # The errors of a replica's survivors follow from a kill, and do not repeat.
+        cause = min if self.order.script is Script.ONE_REPLICA else max
+        status = cause((one.status or 0 for one in self.lost.values()), default=0)
         restart = self._budget.take(self._budget.everybody, status, now - self._began)
         assert restart is not None
         self._due = now + restart.pause
@@ -367,6 +381,11 @@ class Coordinator:
             return
         if self._final_status is not None:
             return self._end(self._final_status, is_result=False)
+        fewest = limits.fewest_nodes
+        keeps_nodes = order.script is Script.ONE_REPLICA and not is_first  # they have its snapshots
+        if keeps_nodes:
+            current = {place: current[place] for place in order.places if place in current}
+            fewest = len(order.places)
         if len(current) > self._most_present:  # the limits count from the latest arrival
             self._most_present = len(current)
             self._waiting_since = now
@@ -374,7 +393,9 @@ class Coordinator:
         missing = [place for place in range(limits.nodes) if place not in current]
         # After a loss, only a node that still answers is worth the wait.
         expected = [p for p in missing if is_first or (p in heard and not heard[p].is_leaving)]
-        if len(current) >= limits.fewest_nodes and (not expected or waited > limits.last_call):
+        if keeps_nodes:
+            missing, expected = [place for place in missing if place in order.places], []
+        if len(current) >= fewest and (not expected or waited > limits.last_call):
             self._next_places = tuple(sorted(current))
             self.may_begin = now >= self._due
         elif waited > limits.node_wait:
@@ -382,7 +403,7 @@ class Coordinator:
             self._say(f"node {missing[0]} has not {what}; start all nodes again to continue")
             self._end(EXIT_ALL_FAILED, is_result=False)
         elif waited > 5:
-            limit = limits.node_wait if len(current) < limits.fewest_nodes else limits.last_call
+            limit = limits.node_wait if len(current) < fewest else limits.last_call
             self._say(f"waiting up to {limit:g} s for node {missing[0]}")
 
     def _end(self, status: int, is_result: bool = True) -> None:

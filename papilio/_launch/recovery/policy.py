@@ -1,7 +1,7 @@
 """Decides when a node's ranks start and stop. It is a pure state machine with one budget.
 
 All ranks restart together, as the first node's coordinator orders. Only once the script has created
-a job does each launcher restart single ranks.
+a job with several replicas does each launcher restart single ranks.
 """
 
 import dataclasses
@@ -194,7 +194,8 @@ class Policy:
         """Whether the ranks train on after SIGTERM, because the steps since the last checkpoint
         would be lost. They are not lost if only a node other than the first one stops. ``notice``
         has the current time, and the first call's counts."""
-        if not (self._limits.pattern and self.follows_orders and self._running):
+        saves_at_once = self.report.script is Script.ONE_REPLICA
+        if saves_at_once or not (self._limits.pattern and self.follows_orders and self._running):
             return False
         now = notice.received
         if self._notice is None:

@@ -21,7 +21,11 @@ POLL = 0.05  # seconds, like the two below
 _SHORTEST_POLL = 0.01
 _SCAN = 1.0  # between two listings while no step ends
 _SHARE_OF_TIME = 0.02  # that the listings may take, unless rank 0 has paused
-_SHOWN_BY = {Note.RECOVERS: Script.RECOVERS, Note.OTHER_BACKEND: Script.OTHER_BACKEND}
+_SHOWN_BY = {
+    Note.RECOVERS: Script.RECOVERS,
+    Note.ONE_REPLICA: Script.ONE_REPLICA,
+    Note.OTHER_BACKEND: Script.OTHER_BACKEND,
+}
 
 
 class Nodes(Protocol):

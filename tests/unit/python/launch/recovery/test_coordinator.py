@@ -164,3 +164,31 @@ def test_survivors_that_finish_restart_or_fail(used, keep_going, outcome):
         coordinator.begin(1.0, "out/a", 0, 0)
     coordinator.look(2.0, reports(coordinator, {2: Exit(1, 13)}, running=()), Saves())
     assert (coordinator.order.phase, coordinator.order.status) == outcome
+
+
+def test_one_replica_is_killed_and_restarts_without_a_pause():
+    coordinator = begun(restarts=5, pattern=None)
+    for start in range(4):
+        exits = {2: Exit(KILLED, 13), 3: Exit(1, 13)}
+        coordinator.look(start, reports(coordinator, exits, Script.ONE_REPLICA), Saves())
+        assert coordinator.order.phase is Phase.KILL
+        coordinator.look(start, reports(coordinator, exits, running=()), Saves())
+        assert coordinator.may_begin
+        coordinator.begin(start, None, 0, 0)
+
+
+def test_one_replica_may_save_with_a_node_that_leaves():
+    coordinator = begun(pattern=None)
+    seen = reports(coordinator, script=Script.ONE_REPLICA)
+    coordinator.look(1.0, seen | {1: seen[1]._replace(is_leaving=True)}, Saves())
+    assert coordinator.order.phase is Phase.TERMINATE
+
+
+def test_one_replica_waits_for_all_of_its_nodes():
+    coordinator = begun(pattern=None, fewest_nodes=1)
+    coordinator.look(1.0, reports(coordinator, script=Script.ONE_REPLICA) | {1: None}, Saves())
+    stopped = reports(coordinator, running=())
+    coordinator.look(100.0, stopped | {1: None}, Saves())
+    assert not coordinator.may_begin
+    coordinator.look(101.0, stopped, Saves())
+    assert coordinator.may_begin

@@ -1,0 +1,188 @@
+"""A job with one replica resumes from memory, with the bits of a run without faults."""
+
+import os
+import pathlib
+import signal
+
+import pytest
+import tiers
+from cluster import wait_until
+from sharded_runs import Run, expected, fault
+
+from papilio import _proc
+
+pytestmark = pytest.mark.timeout(1600)
+
+LAYOUTS = {
+    "fsdp": {"shard": 2},
+    "fsdp_tp": {"shard": 2, "tp": 2},
+    "fsdp_pp": {"pp": 2, "shard": 2},
+    "tp": {"tp": 2},
+    "pp": {"pp": 2},
+}
+SAVES = {"checkpoint": "saved", "save_every": 10}
+
+
+def every_moment(victim):
+    """The epochs end after the steps 14, 28 and 42."""
+    return [
+        fault("top", 3, victim=victim),
+        fault("verify", victim=victim),
+        fault("forward", 6, rank=0, victim=victim),
+        fault("load", victim=victim),
+        fault("backward", 9, victim=victim),
+        fault("update", 12, victim=victim),
+        fault("evaluation", 14, victim=victim),
+        fault("bottom", 18, rank=0, victim=victim),
+        fault("copy", 22, victim=victim),
+        fault("label", 26, victim=victim),
+        fault("top", 28, victim=victim),
+        fault("end", 42, victim=victim),
+    ]
+
+
+@pytest.fixture(autouse=True)
+def _patience(_no_foreign_settings, monkeypatch):
+    monkeypatch.setenv("PAPILIO_PATIENCE", "60")
+
+
+@pytest.mark.parametrize(
+    ("layout", "victim", "device"),
+    tiers.cases(
+        [
+            *((layout, victim, "cpu") for layout in LAYOUTS for victim in ("rank", "all")),
+            *((layout, "rank", "cuda") for layout in ("fsdp", "fsdp_tp", "fsdp_pp")),
+            ("fsdp", "all", "cuda"),
+        ],
+        ci=[("fsdp", "rank", "cpu")],
+    ),
+)
+def test_a_kill_at_any_moment_costs_two_steps_at_most(layout, victim, device, tmp_path):
+    with Run(tmp_path, layout=LAYOUTS[layout], device=device, faults=every_moment(victim)) as run:
+        assert run.finish() == expected(run)
+        assert run.log.count("from a snapshot") >= 10 and max(run.repeated()) <= 2
+        assert "takes no snapshots" not in run.log and "outside optimizer.step()" not in run.log
+
+
+@pytest.mark.parametrize(
+    ("layout", "device"),
+    tiers.cases([("fsdp_tp", "cpu"), ("fsdp_pp", "cpu"), ("fsdp", "cuda")], ci=[("fsdp_pp", "cpu")]),
+)
+def test_other_layouts_resume_beside_checkpoints(layout, device, tmp_path):
+    faults = [fault("backward", 17)]
+    with Run(tmp_path, layout=LAYOUTS[layout], device=device, faults=faults, options=SAVES) as run:
+        assert run.finish() == expected(run)
+        assert "from a snapshot" in run.log and max(run.repeated(), default=0) <= 2
+
+
+@pytest.mark.parametrize(
+    ("layout", "device"),
+    tiers.cases([(one, device) for one in list(LAYOUTS)[:3] for device in ("cpu", "cuda")]),
+)
+def test_a_host_dies_at_any_moment(layout, device, tmp_path):
+    faults = every_moment("host")[:-2]
+    faults[1] = fault("fetch", rank=-1, victim="host")
+    faults.append(fault("send", 32, victim="host"))
+    last = 1 if layout == "fsdp" else 3
+    faults = [one | {"rank": last} if one["rank"] else one for one in faults]
+    faults[3]["rank"] = 0  # a second host would take the only copy along
+    with Run(tmp_path, 2, layout=LAYOUTS[layout], device=device, faults=faults, wait=0.2) as run:
+        assert run.finish() == expected(run)
+        assert run.log.count("from the next node") >= 9 and max(run.repeated()) <= 4
+
+
+@pytest.mark.parametrize("rank", tiers.cases([0, 1, 2], ci=[0]))
+def test_a_spare_node_gets_the_shards_of_a_dead_host(rank, tmp_path):
+    faults = [fault("backward", 9, rank, "host"), fault("forward", 20, (rank + 1) % 3)]
+    plan = {"layout": {"shard": 3}, "faults": faults, "wait": 0.05}
+    with Run(tmp_path, 3, ["--node-timeout=4"], **plan) as run:
+        run.start("spare")
+        assert run.finish(returns=False) == expected(run)
+        assert f"ranks [{rank}] got their parts from the next node" in run.log
+        assert max(run.repeated(), default=0) <= 5
+
+
+@pytest.mark.nightly
+def test_a_node_that_gets_sigterm_lets_all_ranks_save(tmp_path):
+    with Run(tmp_path, 2, options=SAVES, wait=0.1) as run:
+        run.start("spare")
+        steps = tmp_path / "steps-1"
+        wait_until(lambda: steps.exists() and len(steps.read_text().split()) > 2, 120, "a step")
+        run.launchers[1].terminate()
+        assert run.launchers.pop(1).wait(120) == 143
+        assert run.finish() == expected(run)
+        assert "it is saved in" in run.log and not run.repeated()
+
+
+@pytest.mark.parametrize(("ages", "source"), tiers.cases([((0,), "a"), ((0, 1), "/")], ci=[((0,), "a")]))
+def test_a_corrupted_snapshot_is_not_used(ages, source, tmp_path):
+    faults = [fault("bottom", 18, corrupts=[(0, age) for age in ages])]
+    with Run(tmp_path, faults=faults, options=SAVES) as run:
+        assert run.finish() == expected(run)
+        assert run.log.count("do not match their checksum") == len(ages)
+        assert f"resumes at step {16 if source == 'a' else 10} from {source}" in run.log
+
+
+@pytest.mark.parametrize("habit", tiers.cases(["decay", "moments", "stream"], ci=["decay"]))
+def test_a_script_that_changes_its_state_between_updates_gets_no_torn_snapshot(habit, tmp_path):
+    with Run(tmp_path, habit=habit, faults=[fault("bottom", step) for step in (2, 19)]) as run:
+        assert run.finish() == expected(run)
+        assert "from a snapshot" in run.log
+
+
+@pytest.mark.nightly
+def test_a_snapshot_that_keeps_crashing_gives_way_to_the_checkpoint(tmp_path):
+    faults = [fault("bottom", 18), *[fault("top", victim="error")] * 2]
+    with Run(tmp_path, faults=faults, options=SAVES) as run:
+        assert run.finish() == expected(run)
+        assert run.log.count("resumes at step 17 from a snapshot") == 2
+        assert "goes back to its checkpoint" in run.log and "resumes at step 10 from /" in run.log
+
+
+@pytest.mark.nightly
+def test_a_save_that_a_fault_has_interrupted_is_repeated(tmp_path):
+    with Run(tmp_path, faults=[fault("save", 20)], options=SAVES | {"keep": 9}) as run:
+        assert run.finish() == expected(run)
+        steps = sorted(int(path.name.split("-")[2]) for path in tmp_path.glob("saved/0*"))
+        assert steps == [10, 20, 30, 40, 42]
+
+
+@pytest.mark.parametrize("reason", tiers.cases(["memory", "argument"], ci=["memory"]))
+def test_without_snapshots_the_job_relies_on_its_checkpoints(reason, tmp_path):
+    plan = {"memory": 1000} if reason == "memory" else {}
+    options = SAVES | {"snapshots": reason == "memory"}
+    with Run(tmp_path, faults=[fault("bottom", 18)], options=options, **plan) as run:
+        assert run.finish() == expected(run)
+        assert run.repeated() == [8]
+        starts = 2 * (reason == "memory")
+        assert run.log.count("takes no snapshots, because they need") == starts
+
+
+def holders_of(inodes):
+    """The processes that have one of these files open or mapped."""
+    found = set()
+    for folder in pathlib.Path("/proc").glob("[0-9]*"):
+        try:
+            lines = (folder / "maps").read_text().splitlines()
+            held = {int(line.split()[4]) for line in lines if "papilio-snapshot" in line}
+            links = (link for link in (folder / "fd").iterdir())
+            held |= {one.stat().st_ino for one in links if "papilio-snapshot" in os.readlink(one)}
+        except OSError:  # it has ended
+            continue
+        found |= {int(folder.name)} if held & inodes else set()
+    return found
+
+
+def test_no_memory_stays_behind_a_killed_launcher(tmp_path):
+    with Run(tmp_path, wait=0.5) as run:
+        steps = tmp_path / "steps-1"
+        wait_until(lambda: steps.exists() and len(steps.read_text().split()) > 2, 120, "a step")
+        words = [(tmp_path / f"process-{rank}").read_text().split() for rank in range(2)]
+        used = [os.stat(path) for own in words for path in own[5:] if os.stat(path).st_size]
+        assert len(used) == 4
+        inodes, launcher = {one.st_ino for one in used}, run.launchers[0].pid
+        ranks = {int(own[0]) for own in words}
+        wait_until(lambda: holders_of(inodes) == {launcher, *ranks}, 60, "the holders")
+        os.kill(launcher, signal.SIGKILL)
+        wait_until(lambda: not any(map(_proc.is_alive, (launcher, *ranks))), 60, "their end")
+        assert not holders_of(inodes)
