@@ -99,5 +99,5 @@ nav:
           - Internet links: internet-results.md
           - DiLoCo: diloco-results.md
           - Miners: miners-results.md
-          - Fine-tuning, audits and GPUs: training-results.md
+          - Fine-tuning and audits: training-results.md
       - Decision records: adr/README.md

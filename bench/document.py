@@ -119,7 +119,7 @@ overhead, and their calls are always blocking. An *asynchronous* call to Papilio
 
 Where cores are idle, a rank's *busiest* thread sets the speed. The table compares that thread, and
 also gives the time of *all* threads. It takes the worst rank in each turn. The last row forces the
-[socket threads](clusters.md#socket-threads) on, which the machine has too few cores to use well.
+[socket threads](cluster-reference.md#socket-threads) on, for which the machine has too few cores.
 """,
 }
 
