@@ -49,7 +49,7 @@ def peers(group=None) -> list[Peer]:
 
 
 def blacklist(group=None) -> list[BlacklistEntry]:
-    """Returns the members whose contributions are currently excluded, with the reasons."""
+    """Returns the members on the blacklist, whose data is omitted, with the reasons."""
     return Group.of(group).blacklist()
 
 

@@ -120,7 +120,7 @@ class Peer:
 
 @dataclasses.dataclass
 class BlacklistEntry:
-    """A rank whose contributions are excluded. ``since`` and ``expires`` are Unix times, and
+    """A banned rank, or one with the wrong model. ``since`` and ``expires`` are Unix times, and
     ``expires`` is None if the entry has no time limit."""
 
     rank: int
@@ -141,7 +141,7 @@ class Event:
     - ``peer_slow``: This rank has waited one ``patience`` for a peer.
     - ``isolated``: The other ranks evicted this rank.
     - ``fallback``: A call ended without its full result.
-    - ``blacklisted``, ``readmitted``: A rank's data was excluded, or is included again.
+    - ``blacklisted``, ``readmitted``: A rank was put on the blacklist, or taken off it.
     - ``view``: The membership changed.
     - ``rejoined``: A restarted rank became a member again.
     - ``equivocation``: A reducer sent different results to different ranks.

@@ -28,7 +28,7 @@ from papilio._ledger import live
 _PATIENCE = 0.5  # seconds for a process to answer
 _ROW = "{:>4} {:>8} {:<9} {:>8} {:>8} {:>8} {:>7} {:>6} {:>9} {:>9} {:>9} {:>9}  {}"
 _HEAD: tuple[str, ...] = ("rank", "pid", "state", "seq", "rounds/s", "MB/s", "degr", "local")
-_HEAD += ("last ms", "lag ms", "rtt ms", "in MB/s", "lane")
+_HEAD += ("last ms", "lag ms", "rtt ms", "in MB/s", "transport")
 _STATES = {"T": "stopped", "t": "traced", "Z": "zombie", "D": "in the kernel"}
 _WORST = ("dead", "left", "blacklisted", "suspect", "joining", "live")
 

@@ -4,7 +4,7 @@ from papilio.bench.report import Text, bandwidth, number
 
 _ROW = "{:>9} {:>8} {:>5} {:>5} {:>5} {:>5} {:>8} {:>8} {:>8} {:>9} {:>7} {:>8} {:>8} {:>4} {:>5}"
 _ERROR = 160  # characters of an error
-_HEAD = "size backend ok deg fail incl p50 p99 p99.9 max goodput t_det t_rec plan fired"
+_HEAD = "size backend ok deg fail incl p50 p99 p99.9 max GB/s t_det t_rec plan fired"
 
 
 def _milliseconds(value: float | None) -> str:
@@ -32,7 +32,7 @@ def explanation(options) -> str:
         f"planned: {plan}. Calls of the ranks other than {hit}: ok, degraded (the backend says "
         "that somebody is missing), failed; whose calls fail 3 times in a row has ended its job. "
         "incl: mean share of the ranks that is in the results. Times in us over calls that did not "
-        "fail; goodput: bytes of these calls by wall time, GB/s. t_det, t_rec in ms from the fault "
+        "fail; GB/s: bytes of these calls per wall time. t_det, t_rec in ms from the fault "
         "to the first word about that rank (or error), and to the first of 3 calls at the old pace "
         "(at most twice the median before); - = never"
     )

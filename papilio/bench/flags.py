@@ -415,7 +415,7 @@ def _add_library(parser) -> None:
         help="patience, in bounded mode",
     )
     add("--min-peers", type=_spec(_whole), metavar="N", help="papilio's min_peers")
-    add("--transport", metavar="LANE", help="papilio's transport")
+    add("--transport", metavar="NAME", help="papilio's transport")
 
 
 def build_parser() -> argparse.ArgumentParser:

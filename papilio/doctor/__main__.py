@@ -75,7 +75,7 @@ def _trial(lane: str) -> facts.Line:
     return facts.Line(
         "trial",
         f"transport={lane}: two ranks averaged {times} (medians, slower rank), "
-        f"lane {found['lane']}, {found['descriptors']} descriptors",
+        f"over {found['lane']}, {found['descriptors']} descriptors",
     )
 
 

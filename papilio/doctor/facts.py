@@ -165,7 +165,7 @@ def limits() -> list:
         out.append(
             _bad(
                 "limits",
-                f"memfd_create does not work ({error.strerror}): no shared memory lane",
+                f"memfd_create does not work ({error.strerror}): no shared memory transport",
                 "allow memfd_create, or run with PAPILIO_TRANSPORT=ucx",
             )
         )

@@ -90,7 +90,7 @@ def _save_at_exit(trainer: Any) -> str | None:
 
 
 class PapilioCallback(AttachingCallback, Callback):
-    """Attaches the training, and deals its data to the members that are present.
+    """Attaches the training, and divides its data among the members that are present.
 
     The arguments are those of ``papilio.attach()`` after the optimizer, and ``job`` is its result.
     The framework owns the checkpoints, so ``checkpoint``, ``save_every``, ``keep``, ``hook`` and
@@ -126,8 +126,8 @@ class PapilioCallback(AttachingCallback, Callback):
             why = "a stream, or a loader that the script splits by rank"
         if why:
             raise ValueError(
-                f"papilio: PapilioCallback cannot deal the data with {why}, so the job would skip "
-                "an absent rank's share. Train on one DataLoader over the whole dataset with "
+                f"papilio: PapilioCallback cannot divide the data with {why}, so the job would "
+                "skip an absent rank's share. Train on one DataLoader over the whole dataset with "
                 "automatic optimization, or remove the callback and start the script with "
                 "`papilio run --backend papilio --checkpoints ...`"
             )

@@ -156,7 +156,7 @@ def _save_at_exit(trainer: Any) -> str | None:
 
 
 class PapilioCallback(AttachingCallback, TrainerCallback):
-    """Attaches the training, and deals its data to the members that are present.
+    """Attaches the training, and divides its data among the members that are present.
 
     The arguments are those of ``papilio.attach()`` after the optimizer, and ``job`` is its result.
     The framework owns the checkpoints, so ``checkpoint``, ``save_every``, ``keep``, ``hook`` and

@@ -23,7 +23,7 @@ class Finding(NamedTuple):
         text = self.kind.value.format(member=member, update=update, period=period, **self.facts)
         if self.term:
             text += f" (norm_limit={self.facts['limit']:g})" if self.kind is Kind.NORM else ""
-            text += f", and is excluded until it has {self.term} clean {period}s"
+            text += f", and is banned until it has {self.term} clean {period}s"
         elif self.kind in (Kind.NORM, Kind.ZEROS, Kind.NOT_FINITE):
             text += "; check its data"
         return f"{member} {self.rank} {text}"

@@ -253,7 +253,7 @@ class Order:
 
     def _explain_cost(self) -> None:
         if self._stream and self.definition.invited:
-            why = "it has no shards that can be dealt separately"
+            why = "it has no shards that can be read separately"
             if self._reader is not None:
                 why = "scores need it" if self._repeatable else "it has too few shards"
             self.say_once(f"each member reads the whole stream, because {why}")

@@ -108,7 +108,7 @@ def test_the_training_ends_with_the_data(plain, fault, tmp_path):
 
 
 def test_lightning_refuses_data_that_the_job_cannot_deal(tmp_path):
-    with pytest.raises(AssertionError, match="cannot deal the data with limit_train_batches"):
+    with pytest.raises(AssertionError, match="cannot divide the data with limit_train_batches"):
         run("lightning", tmp_path, limit_train_batches=20)
 
 

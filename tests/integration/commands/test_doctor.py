@@ -45,7 +45,7 @@ def test_a_healthy_machine_and_its_transports():
     topics = {line["topic"] for line in lines}
     assert {"versions", "host", "deadlines", "limits", "interfaces", "devices"} <= topics
     trials = [line["text"] for line in lines if line["topic"] == "trial"]
-    assert "lane shm" in trials[0] and "lane ucx" in trials[1], trials
+    assert "over shm" in trials[0] and "over ucx" in trials[1], trials
     assert any("127.0.0.1" in line["text"] for line in lines if line["topic"] == "interfaces")
 
 

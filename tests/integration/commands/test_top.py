@@ -61,7 +61,7 @@ def rows(text: str) -> dict:
 def _columns(head: str):
     """Names with a blank in them, such as "last ms", are one column."""
     names = ["rank", "pid", "state", "seq", "rounds/s", "MB/s", "degr", "local"]
-    names += ["last ms", "lag ms", "rtt ms", "in MB/s", "lane"]
+    names += ["last ms", "lag ms", "rtt ms", "in MB/s", "transport"]
     for name in names:
         at = head.index(name)
         yield head, at, at + len(name)
@@ -98,7 +98,8 @@ def test_a_running_job_a_stopped_and_a_dead_rank(tmp_path):
         assert f"job {job}, 3 processes" in text and "group world, 3 ranks" in text
         for rank in ranks:
             row = seen[rank.rank]
-            assert (row["pid"], row["state"], row["lane"]) == (str(rank.pid), "live", "shm"), text
+            expected = (str(rank.pid), "live", "shm")
+            assert (row["pid"], row["state"], row["transport"]) == expected, text
             assert int(row["seq"]) > 1
             if TIMED:
                 assert float(row["rounds/s"]) > 2
