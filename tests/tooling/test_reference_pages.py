@@ -39,6 +39,11 @@ def test_every_public_name_has_an_entry():
     assert public - names_on("docs/api.md") == set()
 
 
+def test_the_readme_and_the_manual_offer_the_same_setups() -> None:
+    table = re.search(r"\| You have .*?\n\n", (REPOSITORY / "README.md").read_text(), re.S)
+    assert table and table[0].replace("(docs/", "(") in (REPOSITORY / "docs/setup.md").read_text()
+
+
 def test_the_architecture_names_files_that_exist():
     text = (REPOSITORY / "docs/architecture.md").read_text()
     paths = re.findall(r"`([\w/]+\.(?:py|cpp|hpp))`", text)
