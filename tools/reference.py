@@ -97,15 +97,12 @@ def _subcommands(parser: argparse.ArgumentParser) -> Iterator[str]:
 
 
 def _notes(text: str) -> Iterator[str]:
-    """Converts the paragraphs of an epilog, of which some have a title and some are examples."""
+    """Converts the paragraphs of an epilog, except for its examples, which the guides have."""
     for paragraph in filter(None, text.split("\n\n")):
         title, _, body = paragraph.partition("\n")
         if not title.endswith(":"):
             yield _prose(paragraph)
-        elif body.startswith("  papilio "):
-            yield f"**{title.capitalize()}**"
-            yield "\n".join(["```text", *(line.strip() for line in body.splitlines()), "```"])
-        else:
+        elif not body.startswith("  papilio "):
             yield f"**{title.capitalize()}** {_prose(body)}"
 
 
@@ -220,10 +217,13 @@ def object_text(name: str) -> Iterator[str]:
     module, _, short_name = name.rpartition(".")
     node = _find(module, short_name)
     yield f"### {name}"
-    if isinstance(node, ast.ClassDef) and short_name.endswith("Callback"):
-        yield _docstring(node)  # a callback's bases and methods concern only its framework
+    # A callback's signature concerns only its framework, and options.md has the options' fields.
+    if short_name.endswith(("Callback", "Options")):
+        yield _docstring(node)
+    else:
+        yield from _describe(node)
+    if short_name.endswith("Callback"):
         return
-    yield from _describe(node)
     for method in _methods(node) if isinstance(node, ast.ClassDef) else []:
         if not method.name.startswith("_") and ast.get_docstring(method):
             yield f"#### {short_name}.{method.name}"

@@ -163,9 +163,9 @@ MEASUREMENTS = {
     "chaos-docs": entry("Write the last run of the suite `chaos` into docs/results.md", "setup",
                         f"{PYTHON} tests/faults/chaos --output-dir build/chaos "
                         "--docs docs/results.md"),
-    "bounds-docs": entry("Write the last run of the suite `bounds` into docs/results.md", "setup",
+    "bounds-docs": entry("Write the last run of the suite `bounds` into its README.md", "setup",
                          f"{PYTHON} tests/faults/bounds --output-dir build/bounds "
-                         "--docs docs/results.md"),
+                         "--docs tests/faults/README.md"),
     "trainings-docs": entry("Run the suite `trainings` and write docs/results.md", "extension",
                             f"{PYTHON} tests/faults/trainings --docs docs/results.md"),
 }

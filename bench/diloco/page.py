@@ -54,7 +54,7 @@ def _worth(results: Results) -> list[str]:
         _image(plots.worth(results), "worth", "Held-out loss over time for 1, 4 and 8 members"),
         textwrap.fill(notes, 120),
         _table(
-            ["Members", "Worth", "Share of noise", "Estimated gain of doubling", "Measured gain"],
+            ["Members", "Speedup", "Share of noise", "Estimated gain of doubling", "Measured gain"],
             worth_verdict.doublings("llama", results),
         ),
     ]
@@ -81,7 +81,7 @@ def _links(results: Results) -> list[str]:
 
     head = ["Mbit/s", "Method", "Tokens/s", "kB sent per step"]
     head += ["Loss at equal tokens", "Loss at equal time"]
-    names = ["alone", *(f"{name}-{mbit}" for mbit in runs.RATES for name in runs.SYSTEMS)]
+    names = ["alone", *(f"{name}-10" for name in runs.SYSTEMS)]  # the plot has all rates
     return [
         _table(head, [row(name) for name in names]),
         f"At 10 Mbit/s, the median transfer took {results['int8-10']['transfer']:.2f} s with int8 "

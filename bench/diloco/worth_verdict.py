@@ -59,13 +59,13 @@ def pools(workload: str, results: Results) -> list[Row]:
 
     option = "`orthogonalize=True`"
     return [
-        Row("Worth of 4 and 8 members, default options", each("default", machines), (2.0, 2.9)),
+        Row("Speedup of 4 and 8 members, default options", each("default", machines), (2.0, 2.9)),
         Row("The same with `outer_momentum=0`, the plain mean", each("plain", machines)),
         Row(f"The same with {option}", each("orthogonalize", machines), (3.2, 4.8)),
         Row("The same with averaging at every step", each("ddp", machines)),
-        Row(f"Worth of one machine with {option}", each("orthogonalize", machines, [1])),
-        Row("Worth of 8 with newcomers, relative to none", relative("churn", machines), [0.85]),
-        Row('Worth of 8 with `codec="int2"`, relative to int4', relative("int2", machines)),
+        Row(f"Speedup of one machine with {option}", each("orthogonalize", machines, [1])),
+        Row("Speedup of 8 with newcomers, relative to none", relative("churn", machines), [0.85]),
+        Row('Speedup of 8 with `codec="int2"`, relative to int4', relative("int2", machines)),
         Row("Its bytes, relative to int4", relative("int2", sent)),
     ]
 
@@ -80,11 +80,12 @@ def sparse(results: Results) -> list[Row]:
     sizes = SPARSE_SIZES
     return [
         Row(
-            'Worth of 4 and 16 members with `codec="sparse"`', [worths("sparse", n) for n in sizes]
+            'Speedup of 4 and 16 members with `codec="sparse"`',
+            [worths("sparse", n) for n in sizes],
         ),
         Row("The same, relative to int4", [relative("default", n) for n in sizes], (0.75, 0.75)),
         Row(
-            "Worth of 16, relative to int4 with equal time on the link",
+            "Speedup of 16, relative to int4 with equal time on the link",
             [relative("longer", max(sizes))],
             [1.4],
         ),

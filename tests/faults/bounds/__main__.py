@@ -1,7 +1,7 @@
 """Measures what is promised about faults in numbers, and judges it.
 
     python tests/faults/bounds [--only NAME ...] [--rounds N] [--times N] [--output-dir FOLDER]
-    python tests/faults/bounds --docs docs/results.md
+    python tests/faults/bounds --docs tests/faults/README.md
 
 Prints one table, writes ``bounds.json`` (promises that were not asked for keep their last result
 there), and ends with status 1 when a bound does not hold. ``--docs`` puts the table of that file

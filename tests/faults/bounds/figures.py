@@ -51,7 +51,14 @@ def text(figures: list) -> str:
 
 
 def markdown(figures: list) -> str:
-    return page.markdown([HEAD, *(figure.cells() for figure in figures)])
+    """The page shows a verdict only where a bound does not hold."""
+    rows = [["Test", "Figure", "Measured", "Bound", "Remarks"]]
+    for figure in figures:
+        promise, what, measured, bound, verdict, note = figure.cells()
+        if verdict == "FAILED":
+            measured += " (failed)"
+        rows.append([promise, what, measured, bound.removeprefix("at most "), note])
+    return page.markdown(rows)
 
 
 def hold(figures: list) -> bool:

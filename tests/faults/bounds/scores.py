@@ -107,7 +107,7 @@ def rate():
     values = [said[0][1][1], said[1][0][1]]
     true = RATE / 8 * 1e6 * PAYLOAD
     truth = f"{true / 1e6:.3g} MB/s of payload in {RATE} Mbit/s"
-    return Figure("scores", "goodput over a link of known rate, error", off(values, true), NEAR,
+    return Figure("scores", "transfer rate of a known link, error", off(values, true), NEAR,
                   "%", _words(values, truth, 1e-6)), said  # fmt: skip
 
 

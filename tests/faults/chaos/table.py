@@ -1,4 +1,4 @@
-"""The result of the matrix as tables: every case for a terminal, and a row per fault for docs."""
+"""The result of the matrix as tables: every case for a terminal, and a summary for the docs."""
 
 import pathlib
 from collections import Counter
@@ -67,7 +67,8 @@ def _covered(values: Collection, records: list[dict], key: str) -> str:
 
 
 def fault_rows(result: dict) -> list[list[str]]:
-    lines = [["Fault", "Passed", "Failed", "n/a", "Phases", "Sizes", "Ranks"]]
+    """Faults with equal counts and coverage share a row."""
+    faults: dict[tuple[str, ...], list[str]] = {}
     dimensions = ((PHASES, "phase"), (SIZES, "size"), (RANKS, "ranks"))
     for fault in FAULTS:
         records = [record for record in result["cases"] if record["fault"] == fault]
@@ -75,14 +76,15 @@ def fault_rows(result: dict) -> list[list[str]]:
         counts = Counter(record["result"] for record in records)
         if records:
             covered = [_covered(values, ran, key) for values, key in dimensions]
-            lines.append([fault, *(str(counts[key]) for key in ("ok", "failed", "n/a")), *covered])
-    return lines
+            cells = (*(str(counts[key]) for key in ("ok", "failed", "n/a")), *covered)
+            faults.setdefault(cells, []).append(fault)
+    head = ["Faults", "Passed", "Failed", "n/a", "Phases", "Sizes", "Ranks"]
+    return [head, *([", ".join(names), *cells] for cells, names in faults.items())]
 
 
 def markdown(result: dict) -> str:
     out = [page.markdown(fault_rows(result))]
     out += ["", f"Run on {page.commits(result['cases'])}: {summary(result)}.", ""]
-    out += [f"- n/a, {faults}: {reason}." for faults, reason in reasons(result)]
     for record in result["cases"]:
         if record["result"] == "failed":
             name = (

@@ -41,9 +41,9 @@ def attempt(plan):
     except (AssertionError, OSError) as error:
         print(f"FAILED {plan}: {error}", flush=True)
         return "FAILED"
-    cell = f"{got['ended']} equal, loss {got['loss'] - 1:+.1%}"
-    print(f"ok     {plan}: {cell}", flush=True)
-    return cell
+    loss = f"{got['loss'] - 1:+.1%}"
+    print(f"ok     {plan}: {got['ended']} equal, loss {loss}", flush=True)
+    return f"{loss} ({got['ended']})"
 
 
 def table(cells):
