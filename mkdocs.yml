@@ -44,6 +44,7 @@ nav:
       - Let ranks rejoin: restarts.md
       - The training state: state.md
       - Save and resume: checkpoints.md
+      - Shard over all ranks: snapshots.md
       - Check replicas: check.md
       - Handle bad data: bad-data.md
       - Leave a run unattended: long-runs.md

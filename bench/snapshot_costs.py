@@ -1,6 +1,7 @@
 """Measures what snapshots and periodic saves cost a job that shards its model over two ranks.
 
-The ranks run on one node, and then on two nodes over TCP. Prints one table and writes bench.json.
+The ranks run on one node, and then on two nodes over TCP. The checkpoints go to /dev/shm, so that no
+save waits for the previous one. Prints one table and writes bench.json.
 """
 
 import argparse
@@ -79,7 +80,7 @@ def main() -> int:
     facts = environment.collect()
     options.output_dir.mkdir(parents=True, exist_ok=True)
     columns = {}
-    with tempfile.TemporaryDirectory(dir=options.output_dir) as name:
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as name:
         copy = measure_floors(BYTES_PER_PARAMETER * parameters, pathlib.Path(name))["copy"]
         for nodes in options.nodes:
             try:

@@ -1,9 +1,10 @@
-"""Runs a recipe of torchtitan 0.4 so that its replicas can fail and return.
+"""Runs a recipe of torchtitan 0.4 so that its ranks can fail and return.
 
     papilio run -n 8 --restarts 2 examples/train_torchtitan.py --module MODULE --config RECIPE
 
 It takes the flags of ``torchtitan.train``, and ``--save-every STEPS``. The recipe's
-``data_parallel_replicate_degree`` is the number of replicas. See docs/frameworks.md.
+``data_parallel_replicate_degree`` is the number of replicas. If it is 1, all ranks restart from a
+snapshot. See docs/frameworks.md.
 """
 
 import argparse
@@ -52,7 +53,8 @@ class Engine(TrainingEngine):
     def total(self, counts: Iterable[torch.Tensor]) -> torch.Tensor:
         total = torch.stack(list(counts)).sum(dim=0).to(self.device)
         for name in ("dp_shard", "dp_replicate"):
-            dist.all_reduce(total, group=self.parallelism_context.get_mesh(name).get_group())
+            if (mesh := self.parallelism_context.get_optional_mesh(name)) is not None:
+                dist.all_reduce(total, group=mesh.get_group())
         return total
 
     def forward_backward(self, *, microbatch_groups: list[list], **_: Any) -> Any:
@@ -106,11 +108,14 @@ class PapilioTrainer(Trainer):
         others = [engine, engine.optim.lr_schedulers]  # the engine's state is its counters
         if engine.optim.ema is not None:
             others.append(engine.optim.ema)
+        replicas = [list(range(dist.get_world_size()))]
+        if config.parallelism.data_parallel_replicate_degree > 1:
+            replicas = engine.parallelism_context.get_mesh("dp_replicate")
         self.job = papilio.attach(
             torch.nn.ModuleList(engine.model_parts),
             list(engine.optim.optimizers),
             *others,
-            replicas=engine.parallelism_context.get_mesh("dp_replicate"),
+            replicas=replicas,
             local=[self.reader],
             checkpoint=pathlib.Path(config.dump_folder, "papilio") if save_every else None,
             save_every=save_every,
@@ -131,8 +136,6 @@ def main() -> None:
     args, torchtitan_flags = parser.parse_known_args()
     init_logger()
     config = ConfigLoader().load(torchtitan_flags)
-    if config.parallelism.data_parallel_replicate_degree < 2:
-        parser.error("set parallelism.data_parallel_replicate_degree to 2 or more")
     if config.checkpointer is not None:
         parser.error("the checkpointer needs all ranks; set it to None, and pass --save-every")
 

@@ -1,6 +1,6 @@
 """Names the batch of a lost rank, and keeps a record from killing one loader after another.
 
-Such a batch is not dealt again. But a loader's workers also load the following ones, which go to
+Such a batch is not trained on again. But a loader's workers also load the following ones, which go to
 other ranks after a loss. Each rank decides alone, because it only leaves out batches of its own.
 """
 

@@ -246,7 +246,7 @@ class SyncTraining:
             busy = {rank: one.busy for rank, one in table.validators.items()}
             stragglers.compare(busy | {membership.rank: own.busy})
             for rank in verdict.left_out - {membership.rank}:
-                membership.say(f"rank {rank} is left out for now; the job is faster without it")
+                membership.say(f"rank {rank} is evicted for now; the job is faster without it")
         if own.shards:
             self.progress.commit(table.map(lambda one: one.shards))
         if self.validation:

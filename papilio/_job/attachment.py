@@ -88,7 +88,7 @@ class Attachment:
         """The share of the epoch's data that has counted, from 0 to 1 and equal on all members.
 
         It advances with each optimizer step in ``batches()``. It is None for a stream that has no
-        length or is dealt by shard. DiLoCo does not have it.
+        length or is split by shard. DiLoCo does not have it.
         """
         return self._loops.progress()
 

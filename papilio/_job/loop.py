@@ -225,7 +225,7 @@ class Loop:
         readers = readers or Readers(self._membership.layout, [])
         if outer == "epochs" and self.epoch_dealt:
             raise RuntimeError(
-                "papilio: job.batches() has dealt this epoch's data already; evaluate with "
+                "papilio: job.batches() has yielded this epoch's data already; evaluate with "
                 "a plain loader, and combine training data with ConcatDataset"
             )
         if (

@@ -8,6 +8,7 @@ import torch
 from papilio._backend.runtime import _progress
 
 _MODULE = "torch.distributed.tensor"
+_boxes: dict[tuple, list[slice]] = {}  # by layout, because each save asks for all tensors
 
 
 def is_sharded(tensor: object) -> bool:
@@ -20,11 +21,11 @@ def local(tensor: Any) -> torch.Tensor:
     return tensor._local_tensor.detach() if is_sharded(tensor) else tensor
 
 
-def address(tensor: torch.Tensor) -> int:
+def address(tensor: Any) -> int:
     """Also identifies an empty shard, because FSDP pads its storage."""
     if not is_sharded(tensor):
         return tensor.data_ptr()
-    shard = local(tensor)
+    shard = tensor._local_tensor
     return shard.untyped_storage().data_ptr() + int(shard.storage_offset()) * shard.itemsize
 
 
@@ -60,9 +61,17 @@ def held(tensor: Any) -> list[slice]:
 
     Raises ValueError if this rank's part is not a single box.
     """
-    spans = [slice(0, length) for length in tensor.shape or (1,)]
     if not is_sharded(tensor):
-        return spans
+        return [slice(0, length) for length in tensor.shape or (1,)]
+    mesh = tensor.device_mesh
+    layout = (tensor.placements, mesh.shape, *mesh.get_coordinate(), tensor.shape)
+    if (key := (*layout, tensor._local_tensor.shape)) not in _boxes:
+        _boxes[key] = _box_of(tensor)
+    return list(_boxes[key])
+
+
+def _box_of(tensor: Any) -> list[slice]:
+    spans = [slice(0, length) for length in tensor.shape or (1,)]
     error = ValueError(f"papilio: with {describe(tensor)}, a rank holds no single box of a tensor")
     if any(placement.is_partial() for placement in tensor.placements):
         raise error

@@ -197,7 +197,7 @@ class Replica:
 
     def snapshot(self, parts: dict[str, Any], **more: Any) -> Snapshot:
         state = {name: part.state_dict() for name, part in parts.items()} | more
-        snapshot = Snapshot(state, self.grid, self._owners() if self.grid else None)
+        snapshot = Snapshot(state, self.grid, self.owners() if self.grid else None)
         for what in snapshot.skipped:
             self.say_once(
                 f"{what} cannot be transferred or saved, so a restarted rank keeps its own; let "
@@ -205,7 +205,8 @@ class Replica:
             )
         return snapshot
 
-    def _owners(self) -> dict[int, torch.Tensor]:
+    def owners(self) -> dict[int, torch.Tensor]:
+        """The sharded parameter of each tensor of the optimizers' state, by its ``id()``."""
         states = (item for optimizer in self.optimizers for item in optimizer.state.items())
         return {
             id(value): parameter

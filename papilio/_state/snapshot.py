@@ -82,16 +82,19 @@ class Snapshot:
         self._numbers: dict[tuple, int] = {}
         self._taken: set[str] = set()
         encoder = tree.Encoder(self._add)
-        self.nodes = encoder.encode(state)
+        self.nodes = self._encode(encoder, state)
         self.skipped, self.opaque, self.objects = encoder.skipped, encoder.opaque, encoder.objects
         self._offsets = _offsets(self.tensors)
         self.nbytes = self._offsets[-1]
+
+    def _encode(self, encoder: tree.Encoder, state: Any) -> Any:
+        return encoder.encode(state)
 
     def _add(self, tensor: torch.Tensor, path: str) -> int:
         while path in self._taken:  # the keys 1 and "1", for example
             path += "'"
         self._taken.add(path)
-        if dtensors.is_sharded(tensor):
+        if is_sharded := dtensors.is_sharded(tensor):
             self._admit(tensor, path)
         memory = (
             tensor.device,
@@ -102,9 +105,10 @@ class Snapshot:
         )
         number = self._numbers.setdefault(memory, len(self.tensors))
         if number == len(self.tensors):
-            self.tensors.append(tensor.detach())
+            is_detached = is_sharded and not tensor.requires_grad  # which takes long for a DTensor
+            self.tensors.append(tensor if is_detached else tensor.detach())
             self.paths.append([])
-            if dtensors.is_sharded(tensor):
+            if is_sharded:
                 owner = self._owners.get(id(tensor))
                 self._sharded.append(layouts.Entry(self.paths[-1], self.tensors[-1], owner))
         self.paths[number].append(path)
@@ -115,10 +119,12 @@ class Snapshot:
             dtensors.require_replicas(tensor, self.grid.replica if self.grid else None, path)
             self._admitted.add(layout)
 
+    def slots(self) -> list[list]:
+        return [[str(t.dtype), t.shape, p] for t, p in zip(self.tensors, self.paths, strict=True)]
+
     def description(self) -> bytes:
-        slots = [[str(t.dtype), t.shape, p] for t, p in zip(self.tensors, self.paths, strict=True)]
         sharded = {"layouts": layouts.describe(self._sharded)} if self._sharded else {}
-        return json.dumps({"nodes": self.nodes, "tensors": slots, **sharded}).encode()
+        return json.dumps({"nodes": self.nodes, "tensors": self.slots(), **sharded}).encode()
 
     def read(self, start: int, stop: int) -> torch.Tensor:
         return _read(self.tensors, self._offsets, start, stop)

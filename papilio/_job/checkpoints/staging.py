@@ -1,7 +1,8 @@
 """The host memory from which a rank writes its shards while the training continues."""
 
+import functools
 import itertools
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import numpy as np
 import torch
@@ -33,13 +34,12 @@ def view_at(buffer: torch.Tensor, offset: int, like: torch.Tensor) -> torch.Tens
     return buffer[offset : offset + like.nbytes].view(like.dtype).view(like.shape)
 
 
-def copy(target: torch.Tensor, source: torch.Tensor) -> None:
-    """From a GPU, it runs on the current stream."""
+def copier(target: torch.Tensor, source: torch.Tensor) -> Callable[[], object]:
+    """From a GPU, the copy runs on the current stream."""
     is_raw = source.is_contiguous() and not (source.is_conj() or source.is_neg())
-    if source.is_cpu and is_raw and torch.get_num_threads() == 1:
-        np.copyto(bytes_of(target).numpy(), bytes_of(source).numpy())  # faster than torch's loop
-    else:
-        target.copy_(source, non_blocking=source.is_cuda)
+    if source.is_cpu and is_raw and torch.get_num_threads() == 1:  # faster than torch's loop
+        return functools.partial(np.copyto, bytes_of(target).numpy(), bytes_of(source).numpy())
+    return functools.partial(target.copy_, source, non_blocking=source.is_cuda)
 
 
 class Staging:
@@ -70,7 +70,7 @@ class Staging:
                 return False
         for shard, source, offset in zip(shards, sources, offsets_of(sources), strict=True):
             shard.values = view_at(self._buffer, offset, source)
-            copy(shard.values, source)
+            copier(shard.values, source)()
             _progress.advance("copying the state for a checkpoint")
         for gpu in gpus:
             torch.cuda.current_stream(gpu).synchronize()

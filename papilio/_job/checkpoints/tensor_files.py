@@ -124,14 +124,24 @@ def _divide(shards: Iterable[Shard]) -> tuple[Index, list[tuple[str, torch.Tenso
     return index, parts
 
 
-def index_in_place(shards: Iterable[Shard], buffer: torch.Tensor, start: int) -> Index:
-    """For contiguous shards within ``buffer``, which maps one file from the offset ``start``."""
-    index, parts = _divide(shards)
-    for name, values, corner in parts:
-        offset = start + (values.data_ptr() - buffer.data_ptr() if values.numel() else 0)
-        piece = _Piece([*corner], [*values.shape], "", [], offset, _checksum(values))
-        index[name]["pieces"].append(piece)
-    return index
+class IndexInPlace:
+    """Of contiguous tensors within a mapped file, which begins at the address ``origin``."""
+
+    def __init__(self, tensors: Mapping[str, torch.Tensor], origin: int) -> None:
+        shards = (Shard([name], one.shape, [0] * one.ndim, one) for name, one in tensors.items())
+        self._index, parts = _divide(shards)
+        self._pieces = []
+        for name, values, corner in parts:
+            offset = values.data_ptr() - origin if values.numel() else 0
+            fields = list(_Piece([*corner], [*values.shape], "", [], offset, 0))
+            self._index[name]["pieces"].append(fields)
+            self._pieces.append((fields, values))
+
+    def with_checksums(self) -> Index:
+        """It is valid until the next call."""
+        for fields, values in self._pieces:
+            fields[-1] = _checksum(values)
+        return self._index
 
 
 def write(
@@ -246,7 +256,10 @@ class _Reader:
 
 
 def in_place(index: Index, buffer: torch.Tensor, start: int) -> dict[str, torch.Tensor]:
-    """The reverse of ``index_in_place()``. Raises ValueError if a piece is corrupted."""
+    """The reverse of ``IndexInPlace``, for the bytes from the offset ``start``.
+
+    Raises ValueError if a piece is corrupted.
+    """
     tensors = {}
     for name, entry in index.items():
         dtype, pieces = tree.dtype_named(entry["dtype"]), _pieces(entry)

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from papilio._backend.group.layout import Layout
 
 UNDECLARED = (
-    "papilio: the replicas of this job have several ranks, so job.batches() must know which of "
+    "papilio: each replica of this job has several ranks, so job.batches() must know which of "
     'them need the same batch. Pass same=mesh["pp", "tp"] with the dimensions of pipeline, tensor '
     "and context parallelism, or same=[] if each rank reads its own data"
 )

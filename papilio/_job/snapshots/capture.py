@@ -1,77 +1,106 @@
 """Copies this rank's state into an area, mostly beside the next forward and backward pass.
 
 Those passes change neither the parameters nor the optimizers' state, so a thread copies these.
-Everything else is copied at once. A script may still change them, for example to clamp its weights
-at the top of an iteration. The copy then does not count: the parameters' checksum and the version
-counters of the optimizers' tensors show that.
+A script may still change them, for example to clamp its weights at the top of an iteration, and the
+copy then does not count. The version counters of the optimizers' tensors show such a change, and so
+does a checksum of the parameters. On a CPU, a copy is as quick as that checksum, so the parameters
+are copied at once there, like all other tensors.
 """
 
 import contextlib
+import functools
 import json
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 import torch
 
 from papilio._job.checkpoints import checkpoint_files, staging, tensor_files
-from papilio._job.checkpoints.tensor_files import Shard
 from papilio._job.snapshots.area import DATA, Area, Label
+from papilio._job.snapshots.encoding import Bulk, Rest
 from papilio._state import checksum, dtensors, finite
 from papilio._state.replica import Replica
-from papilio._state.snapshot import Snapshot
 
 
 class Changed(Exception):
     """The script has changed a tensor before the thread had copied it."""
 
 
+class _Placement:
+    """Where some tensors lie in an area."""
+
+    def __init__(self, sources: dict[str, torch.Tensor], buffer: torch.Tensor, start: int) -> None:
+        offsets = staging.offsets_of(sources.values())
+        self.targets = {
+            name: staging.view_at(buffer, start + offset, source)
+            for (name, source), offset in zip(sources.items(), offsets, strict=True)
+        }
+        self.copies = {name: staging.copier(self.targets[name], sources[name]) for name in sources}
+        self.index = tensor_files.IndexInPlace(self.targets, buffer.data_ptr() - DATA)
+
+
+class Plan:
+    """What the snapshots of one bulk have in common."""
+
+    def __init__(self, replica: Replica, bulk: Bulk) -> None:
+        self.bulk = bulk
+        self.sources = checkpoint_files.local_tensors(bulk, None)
+        self.size = staging.size_of(self.sources.values())
+        self.gpus = {one.device for one in self.sources.values() if one.is_cuda}
+        self.moments = list(finite.moments_of(replica.optimizers))
+        addresses = dict(zip(self.sources, map(dtensors.address, bulk.tensors), strict=True))
+
+        def names_of(tensors: Iterable[torch.Tensor]) -> list[str]:
+            wanted = set(map(dtensors.address, tensors)) - {0}
+            return [name for name, address in addresses.items() if address in wanted]
+
+        parameters = replica.parameters()
+        self.trained = names_of(one for one in parameters if one.requires_grad)
+        self.moment_names = names_of(self.moments)
+        self.on_gpus = names_of(one for one in parameters if one.is_cuda)
+        self._placements: dict[Area, _Placement] = {}
+
+    def place(self, area: Area, size: int, gpu: torch.device | None) -> _Placement:
+        if not area.is_mapped(size, gpu):
+            self._placements.pop(area, None)  # it would keep the old mapping
+        if area not in self._placements:
+            self._placements[area] = _Placement(self.sources, area.tensors(size, gpu), 0)
+        return self._placements[area]
+
+
 class Capture:
-    def __init__(self, replica: Replica, state: Snapshot) -> None:
+    def __init__(self, plan: Plan, rest: Rest) -> None:
         self.error: Exception | None = None
-        self._state = state
-        self._sources = checkpoint_files.local_tensors(state, None)
-        self.size = staging.size_of(self._sources.values())
-        self.gpu = next((one.device for one in self._sources.values() if one.is_cuda), None)
-        parameters = {dtensors.address(one): one.requires_grad for one in replica.parameters()}
-        self._moments = list(finite.moments_of(replica.optimizers))
-        moments = set(map(dtensors.address, self._moments))
-        pairs = zip(self._sources, map(dtensors.address, state.tensors), strict=True)
-        addresses = {name: address for name, address in pairs if address}
-        self._parameters = [name for name, address in addresses.items() if address in parameters]
-        self._trained = [name for name in self._parameters if parameters[addresses[name]]]
-        self._moment_names = [name for name, address in addresses.items() if address in moments]
-        self._thread = threading.Thread(target=self._run, name="papilio-snapshot", daemon=True)
+        self._plan = plan
+        self._rest = rest
+        self._sources = checkpoint_files.local_tensors(rest, None)
+        self._gpus = plan.gpus | {one.device for one in self._sources.values() if one.is_cuda}
+        self.size = plan.size + staging.size_of(self._sources.values())
+        self.gpu = min(self._gpus, key=str, default=None)
+        self.thread = threading.Thread(target=self._run, name="papilio-snapshot", daemon=True)
 
     def start(self, area: Area, label: Label, overlaps: bool) -> None:
+        plan = self._plan
         area.erase()
         self._area = area
         self._label = label._replace(size=self.size)
-        self._buffer = area.tensors(self.size, self.gpu)
-        self._later = {*self._parameters, *self._moment_names} if overlaps else set()
-        self._offsets = dict(
-            zip(self._sources, staging.offsets_of(self._sources.values()), strict=True)
-        )
-        for name in self._sources.keys() - self._later:
-            staging.copy(self._target(name), self._sources[name])
-        self._versions = self._read_versions()
-        self._checksum = checksum.pending_checksum(map(self._sources.get, self._watched))
-        gpus = {one.device for one in self._sources.values() if one.is_cuda}
-        self._events = {gpu: torch.cuda.current_stream(gpu).record_event() for gpu in gpus}
-        self._thread.start()
-
-    def _target(self, name: str) -> torch.Tensor:
-        return staging.view_at(self._buffer, self._offsets[name], self._sources[name])
-
-    @property
-    def _watched(self) -> list[str]:
-        return self._parameters if self._later else []
-
-    def _read_versions(self) -> list[int]:
-        return [tensor._version for tensor in self._moments if self._later]
+        self._bulk = plan.place(area, self.size, self.gpu)
+        self._others = _Placement(self._sources, area.tensors(self.size), plan.size)
+        self._watched = plan.on_gpus if overlaps else []
+        self._moments = plan.moments if overlaps else []
+        now = self._bulk.copies | self._others.copies
+        self._later = [now.pop(name) for name in self._watched + plan.moment_names * overlaps]
+        _call_all(now.values())
+        self._versions = [tensor._version for tensor in self._moments]
+        self._checksum = checksum.pending_checksum(plan.sources[name] for name in self._watched)
+        self._events = {gpu: torch.cuda.current_stream(gpu).record_event() for gpu in self._gpus}
+        self.thread.start()
 
     @contextlib.contextmanager
     def _beside_training(self) -> Iterator[None]:
         """The GPUs have finished its work when it ends."""
+        if self.gpu is not None:  # or leaving a stream would create a context on the first GPU
+            torch.cuda.set_device(self.gpu)
         with contextlib.ExitStack() as stack:
             for gpu, event in self._events.items():
                 stream = _stream_of(gpu)
@@ -85,36 +114,29 @@ class Capture:
             self._complete()
         except Exception as error:  # the training must not end because of a snapshot
             self.error = error
-        self._sources = {}
 
     def _complete(self) -> None:
-        targets = {name: self._target(name) for name in self._sources}
-        if self.gpu is not None:  # or leaving the stream would create a context on the first GPU
-            torch.cuda.set_device(self.gpu)
         with self._beside_training():
-            for name in self._later:
-                staging.copy(targets[name], self._sources[name])
+            _call_all(self._later)
             expected = int(self._checksum)
-        is_same = checksum.checksum(targets[name] for name in self._watched) == expected
-        if not is_same or self._read_versions() != self._versions:
+        is_same = [tensor._version for tensor in self._moments] == self._versions
+        copied = checksum.checksum(self._bulk.targets[name] for name in self._watched)
+        if not is_same or copied != expected:
             raise Changed
-        shards = (Shard([name], one.shape, [0] * one.ndim, one) for name, one in targets.items())
         index = {
-            "structure": self._state.description().decode(),
-            "tensors": tensor_files.index_in_place(shards, self._buffer, DATA),
-            "weights": self._trained,
-            "moments": self._moment_names,
+            "structure": self._rest.description().decode(),
+            "tensors": self._bulk.index.with_checksums() | self._others.index.with_checksums(),
+            "weights": self._plan.trained,
+            "moments": self._plan.moment_names,
         }
         self._area.complete(self._label, json.dumps(index).encode())
 
-    def wait(self, limit: float | None = None) -> None:
-        self._thread.join(limit)
+
+def _call_all(actions: Iterable[Callable[[], object]]) -> None:
+    for action in actions:
+        action()
 
 
-_streams: dict[torch.device, torch.cuda.Stream] = {}
-
-
+@functools.cache
 def _stream_of(gpu: torch.device) -> torch.cuda.Stream:
-    if gpu not in _streams:
-        _streams[gpu] = torch.cuda.Stream(gpu)
-    return _streams[gpu]
+    return torch.cuda.Stream(gpu)

@@ -63,7 +63,7 @@ def find(membership: Membership, areas: Areas, checkpoint: int) -> Choice | None
         area = _fetch(membership, areas, choice)
         why = _damage(area) if area else "its neighbour cannot send it"
         if why:
-            membership.say(f"does not use its newest snapshot, because {why}")
+            membership.say(f"cannot use its part of a snapshot, because {why}")
             if area:
                 area.erase()
         failed = [rank for rank, has in membership.gather(bool(why)).everyone.items() if has]

@@ -21,7 +21,8 @@ from papilio._job.definition.definition_rules import Section
 from papilio._job.snapshots import neighbours, recovery
 from papilio._job.snapshots.area import Area, Label
 from papilio._job.snapshots.areas import COPIES, Areas
-from papilio._job.snapshots.capture import Capture, Changed
+from papilio._job.snapshots.capture import Capture, Changed, Plan
+from papilio._job.snapshots.encoding import Encoding
 from papilio._job.snapshots.pace import SNAPSHOT_SHARE, Pace
 from papilio._job.snapshots.rules import Room, Row, Schedule
 from papilio._membership.membership import Membership
@@ -51,6 +52,8 @@ class Snapshots:
         self._lack = ""  # why this rank has less room than it needs
         self._overlaps = True
         self._resumed: Area | None = None  # until the training continues
+        self._encoding = Encoding(replica)
+        self._plan: Plan | None = None
         self._capture: Capture | None = None
         self._transfer = neighbours.Transfer()
         self._cost: float | None = None  # of the running snapshot, unless it maps its memory
@@ -173,7 +176,11 @@ class Snapshots:
         """The existing snapshots stay valid."""
         if self._membership.rank == 0:
             self._explain(why)
-        self._areas = None
+        self._turn_off()
+
+    def _turn_off(self) -> None:
+        self._areas = self._plan = None
+        self._encoding.release()
         self._schedule.is_due = False
 
     # Each step.
@@ -196,7 +203,10 @@ class Snapshots:
     def _start_capture(self, areas: Areas, kept: Collection[int]) -> Area | None:
         replica, position = self._replica, self._position
         replica.reshard()
-        capture = Capture(replica, replica.snapshot(self._parts(), own=replica.own_state()))
+        rest = self._encoding.encode(self._parts(), own=replica.own_state())
+        if self._plan is None or self._plan.bulk is not rest.bulk:
+            self._plan = Plan(replica, rest.bulk)
+        capture = Capture(self._plan, rest)
         if self._room is None:
             self._room = self._examine(areas, capture.size)
         if not self._room or (area := areas.free_own(kept, capture.size)) is None:
@@ -231,11 +241,11 @@ class Snapshots:
         return room
 
     def _start_transfer(self, areas: Areas, area: Area | None) -> None:
-        group, grant, capture = self._membership.group, areas.grant, self._capture
+        group, grant = self._membership.group, areas.grant
+        await_capture = self._capture.thread.join if self._capture else lambda: None
 
         def send() -> None:
-            if capture:
-                capture.wait()
+            await_capture()
             to = (grant.rank + grant.nproc) % grant.size
             neighbours.send(group, to, area, lambda: not self._is_closed)
 
@@ -253,8 +263,11 @@ class Snapshots:
         if (capture := self._capture) is None:
             return
         began = time.perf_counter()
-        capture.wait()
+        capture.thread.join()
         self._capture = None
+        if not self._encoding.is_steady:  # an optimizer that replaces its tensors needs their memory
+            self._plan = None
+            self._encoding.release()
         if self._cost is not None:
             self._pace.on_snapshot(self._cost + time.perf_counter() - began)
         if isinstance(capture.error, Changed):
@@ -296,7 +309,7 @@ class Snapshots:
             self._replica.say_once(text)
         if self._areas and schedule.room == Room.NONE and not schedule.in_transit:
             self._areas.release()
-            self._areas = None
+            self._turn_off()
 
     # The end.
 
@@ -313,10 +326,10 @@ class Snapshots:
     def _finish_threads(self) -> None:
         self._is_closed = True
         if self._capture:
-            self._capture.wait(_LAST_WAIT)
+            self._capture.thread.join(_LAST_WAIT)
         self._transfer.wait(_LAST_WAIT)
 
     def close(self) -> None:
         self._finish_threads()
-        self._capture = self._areas = None
-        self._schedule.is_due = False
+        self._capture = None
+        self._turn_off()

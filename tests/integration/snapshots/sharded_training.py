@@ -23,8 +23,8 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 import papilio
 from papilio import _proc
 from papilio._backend.group.group import Group
-from papilio._job.checkpoints import draft, staging, tensor_files
-from papilio._job.snapshots import area, neighbours, pace, recovery
+from papilio._job.checkpoints import draft, tensor_files
+from papilio._job.snapshots import area, capture, neighbours, pace, recovery, snapshots
 
 DEFAULTS = {
     "layout": {"shard": 2},
@@ -155,8 +155,9 @@ class Stream(torch.utils.data.IterableDataset):
 
 
 def main():
-    announce(staging, "copy", "copy", calls=7)
+    announce(capture, "_call_all", "copy", calls=2)
     announce(area.Area, "complete", "label")
+    announce(snapshots.Snapshots, "row", "gather")
     announce(Group, "send_state", "send", calls=3)
     announce(recovery, "_damage", "verify")
     announce(tensor_files._Reader, "read", "load", calls=5)

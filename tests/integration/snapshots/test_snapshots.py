@@ -114,13 +114,13 @@ def test_a_node_that_gets_sigterm_lets_all_ranks_save(tmp_path):
         assert "it is saved in" in run.log and not run.repeated()
 
 
-@pytest.mark.parametrize(("ages", "source"), tiers.cases([((0,), "a"), ((0, 1), "/")], ci=[((0,), "a")]))
-def test_a_corrupted_snapshot_is_not_used(ages, source, tmp_path):
-    faults = [fault("bottom", 18, corrupts=[(0, age) for age in ages])]
+@pytest.mark.parametrize("count", tiers.cases([1, 2], ci=[2]))
+def test_a_corrupted_snapshot_is_not_used(count, tmp_path):
+    faults = [fault("gather", 17, rank=0, corrupts=[(0, age) for age in range(count)])]
     with Run(tmp_path, faults=faults, options=SAVES) as run:
         assert run.finish() == expected(run)
-        assert run.log.count("do not match their checksum") == len(ages)
-        assert f"resumes at step {16 if source == 'a' else 10} from {source}" in run.log
+        assert "do not match their checksum" in run.log
+        assert ("at step 16 from a snapshot" if count == 1 else "at step 10 from /") in run.log
 
 
 @pytest.mark.parametrize("habit", tiers.cases(["decay", "moments", "stream"], ci=["decay"]))

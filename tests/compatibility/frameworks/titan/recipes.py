@@ -55,6 +55,10 @@ def debug_model(**degrees):
     return config
 
 
+def default():
+    return debug_model()
+
+
 def sharded():
     """For torchtitan's own script, in which FSDP would ask Gloo for the missing PREMUL_SUM."""
     original = FSDPModule.set_gradient_divide_factor

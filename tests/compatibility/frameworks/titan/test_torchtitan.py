@@ -123,3 +123,13 @@ def test_the_job_resumes_after_all_replicas_have_died(tmp_path):
     assert steps == [*range(5), *range(4, STEPS)]
     assert readers_by_step(records) == [[0, 1]] * STEPS
     compare_with_replay(tmp_path, "pipeline", 4, records)
+
+
+def test_the_default_sharding_resumes_from_a_snapshot(tmp_path):
+    records = train(tmp_path, "default", 2, [1], 5)
+    assert (tmp_path / "killed.1").exists()
+    assert re.search("resumes at step [45] from a snapshot", (tmp_path / "output").read_text())
+    steps = [record.step for record in records if record.rank == 0]
+    assert steps in ([*range(5), *range(4, STEPS)], [*range(STEPS)])
+    assert readers_by_step(records) == [[0, 1]] * STEPS
+    compare_with_replay(tmp_path, "default", 2, records)
