@@ -24,7 +24,8 @@ def new_layers(width: int) -> torch.nn.ParameterList:
 
 
 def new_optimizer(model: torch.nn.Module) -> torch.optim.Optimizer:
-    return torch.optim.SGD(model.parameters(), lr=0.005, momentum=0.9, fused=True)
+    is_plain = type(next(model.parameters())) is torch.nn.Parameter  # DTensor has no fused SGD
+    return torch.optim.SGD(model.parameters(), lr=0.005, momentum=0.9, fused=is_plain)
 
 
 def read(batch: int, width: int) -> torch.Tensor:
