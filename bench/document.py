@@ -76,6 +76,13 @@ published percentages. Each figure is from a single day. In runs on three machin
 `attach()` over torchft was 4 to 19 percentage points. The time *lost* to a fault includes repeated
 steps, absent ranks, and the saves until the next fault.
 """,
+    "sharded": f"""## Goodput of a sharded job
+
+The model, the hosts and the faults are those above, but FSDP2 shards the model over all ranks.
+`attach()` has its [snapshots](snapshots.md), and saves every {plan.SAVE_FOR_PREEMPTION} steps.
+The script for torchrun uses Gloo and `torch.distributed.checkpoint.async_save()`, with a day for
+each of several intervals in steps. torchft needs a second replica.
+""",
     "state": """## The cost of the training state
 
 Two ranks train with DDP and `attach()` over TCP, and have 12 bytes of state per parameter, as with
@@ -85,6 +92,12 @@ a *read* from the page cache, or by a *send* through a loopback socket.
 
 A later save spends a third of its time on the copy, a third on comparing the replicas, and a fifth
 on the search for NaN. The first one also has to map the memory for its copy.
+""",
+    "snapshots": """## The cost of snapshots
+
+Two ranks shard a model with FSDP2 and AdamW, and each step also waits 1.2 s in place of a GPU's
+work. Steps with and without a snapshot alternate. With two nodes, each snapshot also goes to the
+other node over TCP. The *copy* moves the state of both ranks once on one CPU.
 """,
     "scale": """## Many ranks
 

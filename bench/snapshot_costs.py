@@ -1,7 +1,7 @@
 """Measures what snapshots and periodic saves cost a job that shards its model over two ranks.
 
-The ranks run on one node, and then on two nodes over TCP. The checkpoints go to /dev/shm, so that no
-save waits for the previous one. Prints one table and writes bench.json.
+The ranks run on one node, and then on two nodes over TCP. The checkpoints go to /dev/shm, so that
+no save waits for the previous one. Prints one table and writes bench.json.
 """
 
 import argparse

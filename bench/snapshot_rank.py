@@ -36,7 +36,9 @@ class Unit(torch.nn.Module):
 def main(parameters: int, tensors: int, wait: float) -> None:
     dist.init_process_group("papilio")
     mesh = dist.init_device_mesh("cpu", (2,))
-    model = torch.nn.Sequential(*(Unit(parameters // UNITS, tensors // UNITS) for _ in range(UNITS)))
+    model = torch.nn.Sequential(
+        *(Unit(parameters // UNITS, tensors // UNITS) for _ in range(UNITS))
+    )
     for module in (*model, model):
         fully_shard(module, mesh=mesh)
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)

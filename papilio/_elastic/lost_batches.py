@@ -1,6 +1,6 @@
 """Names the batch of a lost rank, and keeps a record from killing one loader after another.
 
-Such a batch is not trained on again. But a loader's workers also load the following ones, which go to
+Such a batch is not dealt again. But a loader's workers also load the following ones, which go to
 other ranks after a loss. Each rank decides alone, because it only leaves out batches of its own.
 """
 
@@ -40,7 +40,7 @@ class LostBatches:
             if items := [item for item in items if source.has(item, 1)]:
                 self._say(
                     f"rank {rank} was lost while it had {source.name_of(items)}, which are not "
-                    "dealt again in this epoch"
+                    "trained on again in this epoch"
                 )
             if isinstance(source, Indexed):
                 self._on_lost_loader(source, step[-1].items[rank], step[-1].stride)

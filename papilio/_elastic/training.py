@@ -241,7 +241,8 @@ class SyncTraining:
             return
         self.departures.on_requests([verdict.terminates])
         if own.snapshots:
-            self.job.snapshots.on_rows(table.map(lambda one: one.snapshots).everyone)
+            rows = table.everyone.items()
+            self.job.snapshots.on_rows({r: one.snapshots for r, one in rows if one.snapshots})
         if timed:
             busy = {rank: one.busy for rank, one in table.validators.items()}
             stragglers.compare(busy | {membership.rank: own.busy})

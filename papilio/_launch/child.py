@@ -100,6 +100,7 @@ class Child:
         if elapsed < _LOOK or self._kill_at < math.inf:
             return
         self._sampled_at = now
+        self.record.is_awaited = others.are_waiting
         if self.record.saved != self._saved:
             self._saved = self.record.saved
             self.saved_at = now

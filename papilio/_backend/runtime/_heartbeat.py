@@ -35,6 +35,7 @@ class Record(ctypes.Structure):
         ("is_in_collective", ctypes.c_bool),
         # The launcher writes these.
         ("generation", ctypes.c_int64),  # with which this node holds its place
+        ("is_awaited", ctypes.c_bool),  # any rank of the job is in a collective that does not end
         ("store", ctypes.c_char * 320),  # "HOST PORT" once the store has moved
     )
 

@@ -162,7 +162,7 @@ def _completed_by(group: Group) -> int:
 def _show_waits(record: _heartbeat.Record) -> None:
     """Tells the launcher whether this rank waits for others."""
     if _notes.has_job():
-        record.is_in_collective = False
+        record.is_in_collective &= _notes.has_told(Note.ONE_REPLICA)  # see HangWatch
         if not record.limit:
             record.limit = math.inf
         return

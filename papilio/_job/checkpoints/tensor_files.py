@@ -227,7 +227,9 @@ class _Reader:
             self._file = open(self._folder / os.path.basename(piece.file), "rb")  # noqa: SIM115
         self._file.seek(piece.offset)
         if self._file.readinto(data.numpy()) != len(data) or _checksum(data) != piece.checksum:
-            raise ValueError(f"the contents of {piece.file or 'a piece'} do not match their checksum")
+            raise ValueError(
+                f"the contents of {piece.file or 'a piece'} do not match their checksum"
+            )
         _progress.advance("reading a checkpoint")
 
     def read(self, shard: Shard, piece: _Piece) -> None:

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from papilio._backend.group.layout import Layout
 from papilio._backend.group.table import Table
 from papilio._job.checks.judge import Evidence, Judge, Row, Verdict
+from papilio._job.snapshots.rules import Row as SnapshotRow
 
 TOO_LATE = -1  # job.skip() has followed the backward pass
 IDLE, UNIFORM, MIXED, EVICTED = range(4)  # a rank's all-reduces since the previous update
@@ -26,7 +27,7 @@ class Report(NamedTuple):
     contributors: Contributors | None = None
     batch: tuple | None = None
     shards: list[float] | None = None
-    snapshots: tuple | None = None
+    snapshots: SnapshotRow | None = None
     busy: float = 0  # seconds
     draw: float = 0  # decides whether the step is audited
     has_substitute: bool = False  # in its loss

@@ -41,7 +41,9 @@ class _Search:
             if not (visits and all(visits)):
                 return False
         elif isinstance(node, torch.Tensor):
-            values = node if takes_plain and kind in _PLAIN else getattr(node, "_local_tensor", None)
+            values: Any = (
+                node if takes_plain and kind in _PLAIN else getattr(node, "_local_tensor", None)
+            )
             if type(values) not in _PLAIN or values.layout != torch.strided:
                 return False
             self.memory.append((path, values.data_ptr(), values.shape))

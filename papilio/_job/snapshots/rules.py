@@ -34,11 +34,11 @@ class Row(NamedTuple):
 class Schedule:
     """All ranks call it alike, so they need no further collective."""
 
-    def __init__(self, common: int = 0, copied: int = 0) -> None:
-        self.number = common  # of the latest snapshot that has begun
-        self.common = common  # all ranks have it
-        self.copied = copied  # their neighbours have it too
-        self.in_transit = 0
+    def __init__(self, resumed: "Choice | None" = None) -> None:
+        self.number = resumed.number if resumed else 0  # of the latest snapshot that has begun
+        self.common = self.number  # all ranks have it
+        self.copied = resumed.copied if resumed else 0  # their neighbours have it too
+        self.in_transit = self.number if resumed and resumed.exposed else 0
         self.room = Room.OWN
         self.is_due = False
         self._sends = False
@@ -56,6 +56,8 @@ class Schedule:
                 self.copied = self.in_transit
             self.in_transit = 0
         self.room = Room(min(row.room for row in rows))
+        if self.room < Room.NEIGHBOUR:
+            self.copied = 0
         self.is_due = self.room > Room.NONE and all(row.has_time for row in rows)
         is_free = self.room == Room.NEIGHBOUR and not self.in_transit
         self._sends = is_free and all(row.has_time_to_send for row in rows)
@@ -83,6 +85,7 @@ class Choice(NamedTuple):
     number: int
     holders: dict[int, int]  # of each rank's part
     copied: int  # the snapshot that would survive the loss of a node
+    exposed: set[int]  # the ranks whose neighbours must first get it again
     is_suspect: bool  # the job must use its checkpoint instead
 
 
@@ -98,7 +101,10 @@ def choose(offers: Sequence[Offer], size: int, checkpoint: int) -> Choice | None
     owned |= {(rank, number) for rank in range(size)}
     copies = (one for one in recent if one.holder != one.owner and (one.owner, one.number) in owned)
     is_suspect = bool(checkpoint) and max(offer.tries for offer in chosen) >= TRIES
-    return Choice(number, holders, _newest_whole(copies, size), is_suspect)
+    copied, exposed = _newest_whole(copies, size), set()
+    if not copied and (safe := {offer.owner for offer in chosen if offer.holder != offer.owner}):
+        copied, exposed = number, set(range(size)) - safe
+    return Choice(number, holders, copied, exposed, is_suspect)
 
 
 def _newest_whole(offers: Iterable[Offer], size: int) -> int:

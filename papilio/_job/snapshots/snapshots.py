@@ -92,8 +92,9 @@ class Snapshots:
         choice = recovery.find(membership, areas, shelf.highest_number() if shelf else 0)
         if choice is None:
             return False
-        self._schedule = Schedule(choice.number, choice.copied)
+        self._schedule = Schedule(choice)
         self._resumed = areas.own_of(choice.number)
+        self._start_transfer(areas, self._resumed, choice.exposed)
         self._load(with_own_state=True)
         if membership.rank == 0:
             fetched = sorted(rank for rank, holder in choice.holders.items() if holder != rank)
@@ -196,7 +197,7 @@ class Snapshots:
         except Exception as error:  # from a state_dict() of the script, for example
             self._give_up(error)
         if sends:
-            self._start_transfer(self._areas, area)
+            self._start_transfer(self._areas, area, range(self._areas.grant.size))
         if self._cost is not None:
             self._cost += time.perf_counter() - began
 
@@ -240,7 +241,7 @@ class Snapshots:
             self._lack = f"they need {need:.2g} GiB on this node, or over half of its free memory"
         return room
 
-    def _start_transfer(self, areas: Areas, area: Area | None) -> None:
+    def _start_transfer(self, areas: Areas, area: Area | None, senders: Collection[int]) -> None:
         group, grant = self._membership.group, areas.grant
         await_capture = self._capture.thread.join if self._capture else lambda: None
 
@@ -252,7 +253,8 @@ class Snapshots:
         source = (grant.rank - grant.nproc) % grant.size
         copy = areas.free_copy(self._schedule.copied)
         receive = functools.partial(neighbours.receive, group, source, copy, grant.start)
-        self._transfer = neighbours.Transfer(send, receive)
+        actions = [send] * (grant.rank in senders) + [receive] * (source in senders)
+        self._transfer = neighbours.Transfer(*actions)
 
     def _give_up(self, error: Exception) -> None:
         self._room = Room.NONE
@@ -265,7 +267,9 @@ class Snapshots:
         began = time.perf_counter()
         capture.thread.join()
         self._capture = None
-        if not self._encoding.is_steady:  # an optimizer that replaces its tensors needs their memory
+        if (
+            not self._encoding.is_steady
+        ):  # an optimizer that replaces its tensors needs their memory
             self._plan = None
             self._encoding.release()
         if self._cost is not None:
@@ -294,9 +298,10 @@ class Snapshots:
                 f"only as many as fit into {SNAPSHOT_SHARE:.0%} of its time"
             )
         is_transferring = self._transfer.is_running  # before the result of that transfer is read
-        room = Room.OWN if self._room is None else self._room
+        room = Room.NEIGHBOUR if self._room is None else self._room
+        may_send = pace.has_time_to_send and self._room is not None
         numbers = areas.newest_own, areas.newest_copy
-        return Row(room, *numbers, is_transferring, pace.has_time, pace.has_time_to_send)
+        return Row(room, *numbers, is_transferring, pace.has_time, may_send)
 
     def on_rows(self, rows: Mapping[int, Row]) -> None:
         schedule = self._schedule

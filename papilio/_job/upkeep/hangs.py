@@ -6,6 +6,8 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 
+from torch.distributed.distributed_c10d import _world
+
 from papilio._backend.group.group import Group
 from papilio._backend.runtime import _heartbeat, _notes, _progress, _supervisor
 from papilio._job.upkeep.hang_rules import Standing, Standstill, Verdict
@@ -55,6 +57,8 @@ class HangWatch:
             return
         self._is_running = False
         _supervisor.remove(self._look)
+        if record := _heartbeat.record():
+            record.is_in_collective = False
         _heartbeat.end()
         self._signs.reset()
         self._discovery = None
@@ -136,7 +140,21 @@ class HangWatch:
         limit = self.limit if membership.was_member else max(self.limit, self._wait)
         # An evicted rank of a replica cannot return without a restart, so waiting gains nothing.
         grace = _EVICTION * self._patience if membership.layout.sharded else limit
+        if membership.layout.is_one_replica and self._holds_up_replica():
+            return self._standstill.look(elapsed, Standing.OUTSIDE, limit, self._patience / 2)
         return self._standstill.look(elapsed, self._standing(), limit, grace)
+
+    def _holds_up_replica(self) -> bool:
+        """Nobody evicts a rank of the only replica, and the others may wait for it in any group.
+        Each rank therefore tells the launchers whether it waits."""
+        if (record := _heartbeat.record()) is None:
+            return False
+        is_idle = self._standstill.seconds >= _supervisor.LOOK * 2
+        groups = filter(None, map(Group.if_papilio, list(_world.pg_map) if is_idle else ()))
+        stats = [group.stats() for group in groups if not group.is_shut_down]
+        waits = any(one.get("rounds_open") or one.get("messages_open") for one in stats)
+        record.is_in_collective = waits
+        return is_idle and record.is_awaited and not waits
 
     def _standing(self) -> Standing:
         if self.is_client() or self._standstill.seconds < self._patience / 2:

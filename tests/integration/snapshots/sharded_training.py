@@ -9,6 +9,7 @@ import json
 import os
 import pathlib
 import signal
+import threading
 import types
 
 import torch
@@ -54,6 +55,8 @@ def reach(moment):
         corrupt(rank, area_number)
     if fault["victim"] == "error":
         raise ArithmeticError("a fault of the plan")
+    if fault["victim"] == "hang":
+        threading.Event().wait()
     victims = [os.getppid()] if fault["victim"] == "host" else []
     if fault["victim"] == "all":
         victims = [int(path.read_text().split()[0]) for path in pathlib.Path().glob("process-*")]

@@ -66,7 +66,9 @@ def test_a_kill_at_any_moment_costs_two_steps_at_most(layout, victim, device, tm
 
 @pytest.mark.parametrize(
     ("layout", "device"),
-    tiers.cases([("fsdp_tp", "cpu"), ("fsdp_pp", "cpu"), ("fsdp", "cuda")], ci=[("fsdp_pp", "cpu")]),
+    tiers.cases(
+        [("fsdp_tp", "cpu"), ("fsdp_pp", "cpu"), ("fsdp", "cuda")], ci=[("fsdp_pp", "cpu")]
+    ),
 )
 def test_other_layouts_resume_beside_checkpoints(layout, device, tmp_path):
     faults = [fault("backward", 17)]
@@ -123,7 +125,7 @@ def test_a_corrupted_snapshot_is_not_used(count, tmp_path):
         assert ("at step 16 from a snapshot" if count == 1 else "at step 10 from /") in run.log
 
 
-@pytest.mark.parametrize("habit", tiers.cases(["decay", "moments", "stream"], ci=["decay"]))
+@pytest.mark.parametrize("habit", tiers.cases(["decay", "moments", "stream"], quick=["decay"]))
 def test_a_script_that_changes_its_state_between_updates_gets_no_torn_snapshot(habit, tmp_path):
     with Run(tmp_path, habit=habit, faults=[fault("bottom", step) for step in (2, 19)]) as run:
         assert run.finish() == expected(run)
@@ -137,6 +139,17 @@ def test_a_snapshot_that_keeps_crashing_gives_way_to_the_checkpoint(tmp_path):
         assert run.finish() == expected(run)
         assert run.log.count("resumes at step 17 from a snapshot") == 2
         assert "goes back to its checkpoint" in run.log and "resumes at step 10 from /" in run.log
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(("layout", "nodes"), [("fsdp", 1), ("pp", 2), ("fsdp_tp", 1)])
+def test_a_rank_that_hangs_exits_after_busy_timeout(layout, nodes, tmp_path, monkeypatch):
+    monkeypatch.setenv("PAPILIO_PATIENCE", "5")
+    plan = {"faults": [fault("forward", 9, victim="hang")], "options": {"busy_timeout": 8}}
+    with Run(tmp_path, nodes, layout=LAYOUTS[layout], **plan) as run:
+        assert run.finish() == expected(run)
+        assert run.log.count(", so it exits") == 1 and "rank 1 has made no progress" in run.log
+        assert max(run.repeated(), default=0) <= 2
 
 
 @pytest.mark.nightly

@@ -70,7 +70,11 @@ class Nodes:
         self.own[lost][0] = choice.number if choice else 0
         for areas in (*self.own, *self.copies):
             areas[:] = [number * (number in kept) for number in areas]
-        self.schedule = Schedule(choice.number, choice.copied) if choice else Schedule()
+        assert not choice or choice.copied
+        for owner in choice.exposed if choice else ():
+            copies = self.copies[(owner + 1) % self.size]
+            copies[copies.index(0)] = choice.number
+        self.schedule = Schedule(choice)
 
 
 @pytest.mark.parametrize("seed", range(12))
