@@ -227,6 +227,12 @@ class Snapshots:
 
     def _examine(self, areas: Areas, size: int) -> Room:
         replica = self._replica
+        if not (self._shelf or replica.per_rank or self._position.seed is not None):
+            self._lack = (  # an iterator of the script would begin anew
+                "it does not know its position in the data; use job.batches(), pass the loader in "
+                "`local`, or pass checkpoint=FOLDER if the script can resume at any step"
+            )
+            return Room.NONE
         hooks = (state for wrapper in replica.wrappers for _, state in wrapper._comm_hooks)
         if any(map(ddp.values_of, hooks)):
             self._lack = "a communication hook of DDP has a state"

@@ -312,7 +312,7 @@ class Policy:
         if self._all_due is None and self._job_must_restart():
             self.messages.append(
                 "no running rank has the job's state, so all ranks start again; they resume from "
-                "the newest checkpoint if the script has one"
+                "the newest checkpoint or snapshot if the job has one"
             )
             self._all_due = max(state.due or now for state in self._states.values())
             for state in self._states.values():

@@ -149,6 +149,21 @@ def indulge(model, optimizer):
             optimizer.state[parameter]["exp_avg"].mul_(0.5)
 
 
+def delay_copies():
+    """The thread of a snapshot begins only when the update waits for it."""
+    awaited = threading.Event()
+    complete, wait = capture.Capture._complete, snapshots.Snapshots.wait
+
+    def release(self):
+        awaited.set()
+        wait(self)
+        awaited.clear()
+
+    capture.Capture._complete = lambda self: awaited.wait() and complete(self)
+    snapshots.Snapshots.wait = release
+    snapshots._LAST_WAIT = 0
+
+
 class Stream(torch.utils.data.IterableDataset):
     def __init__(self, samples):
         self.samples = samples
@@ -166,6 +181,8 @@ def main():
     announce(tensor_files._Reader, "read", "load", calls=5)
     announce(neighbours, "receive", "fetch")
     announce(draft.Draft, "write", "save")
+    if PLAN.habit in ("decay", "moments"):
+        delay_copies()
     pace.Pace.has_time = pace.Pace.has_time_to_send = True  # also on a busy machine
     if PLAN.memory is not None:
         _proc.unused_memory = lambda: PLAN.memory

@@ -3,12 +3,14 @@
 import os
 import pathlib
 import signal
+import sys
 
 import pytest
 import tiers
 from cluster import wait_until
 from sharded_runs import Run, expected, fault
 
+from bench.bed import forked
 from papilio import _proc
 
 pytestmark = pytest.mark.timeout(1600)
@@ -125,11 +127,20 @@ def test_a_corrupted_snapshot_is_not_used(count, tmp_path):
         assert ("at step 16 from a snapshot" if count == 1 else "at step 10 from /") in run.log
 
 
-@pytest.mark.parametrize("habit", tiers.cases(["decay", "moments", "stream"], quick=["decay"]))
-def test_a_script_that_changes_its_state_between_updates_gets_no_torn_snapshot(habit, tmp_path):
-    with Run(tmp_path, habit=habit, faults=[fault("bottom", step) for step in (2, 19)]) as run:
+@pytest.mark.parametrize(
+    ("habit", "device"),
+    tiers.cases(
+        [("decay", "cpu"), ("decay", "cuda"), ("moments", "cpu"), ("stream", "cpu")],
+        quick=[("moments", "cpu")],
+    ),
+)
+def test_what_a_script_does_between_updates_tears_no_snapshot(habit, device, tmp_path):
+    faults = [fault("bottom", step) for step in (2, 19)]
+    with Run(tmp_path, habit=habit, device=device, faults=faults) as run:
         assert run.finish() == expected(run)
         assert "from a snapshot" in run.log
+        is_torn = habit == "moments" or device == "cuda"
+        assert ("outside optimizer.step()" in run.log) == is_torn
 
 
 @pytest.mark.nightly
@@ -169,6 +180,32 @@ def test_without_snapshots_the_job_relies_on_its_checkpoints(reason, tmp_path):
         assert run.repeated() == [8]
         starts = 2 * (reason == "memory")
         assert run.log.count("takes no snapshots, because they need") == starts
+
+
+OWN_ITERATOR = """
+import os, signal, torch, torch.distributed as dist, papilio
+dist.init_process_group("papilio")
+model = torch.nn.Linear(1, 1, bias=False)
+torch.nn.init.zeros_(model.weight)
+optimizer = torch.optim.SGD(model.parameters(), 1.0, maximize=True)
+job = papilio.attach(model, optimizer)
+batches = iter(torch.arange(10.0).view(10, 1))
+for step in job.steps(10):
+    if step == 6 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+        os.kill(os.getpid(), signal.SIGKILL)
+    optimizer.zero_grad()
+    model(next(batches)).backward()
+    optimizer.step()
+print("weight", model.weight.item())
+"""
+
+
+def test_a_script_with_its_own_iterator_and_no_folder_starts_anew(tmp_path):
+    (script := tmp_path / "train.py").write_text(OWN_ITERATOR)
+    command = [sys.executable, "-m", "papilio.run", "--restarts=1", script]
+    done = forked.run(command, capture_output=True, text=True, timeout=120)
+    assert "SIGKILL" in done.stderr and "does not know its position in the data" in done.stderr
+    assert done.returncode == 0 and "weight 45.0" in done.stdout
 
 
 def holders_of(inodes):

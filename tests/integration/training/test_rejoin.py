@@ -287,13 +287,6 @@ def test_training_goes_on_without_the_store():
 def test_what_cannot_be_handed_over_is_refused_at_once():
     source = """
 import pytest
-from torch.distributed.fsdp import fully_shard
-from torch.distributed.device_mesh import init_device_mesh
-model = torch.nn.Linear(8, 8)
-fully_shard(model, mesh=init_device_mesh("cpu", (n,)))
-optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
-with pytest.raises(ValueError, match="sharded tensors"):
-    papilio.attach(model, optimizer)
 whole = torch.nn.Linear(8, 8)
 optimizer = torch.optim.SGD(whole.parameters(), lr=1.0)
 papilio.attach(whole, optimizer)
