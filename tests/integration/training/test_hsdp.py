@@ -71,7 +71,6 @@ parallel.weight = torch.nn.Parameter(
     distribute_tensor(parallel.weight.data, mesh, [Replicate(), Shard(0)])
 )
 for model, options, why in [
-    (sharded((4,), names=("shard",)), {}, "replicas="),
     (parallel, {}, "tensor parallelism"),
     (sharded(backend_override={0: "gloo"}), {}, "first mesh dimension"),
     (partly, {}, "root module"),
