@@ -295,7 +295,7 @@ class Launcher:
         if self._is_leaving:
             return
         if cluster.should_make_way:
-            say("a rank is out of restarts, so this node ends its others and makes way for a spare")
+            say("a rank is out of restarts, so this node ends and makes way for a spare node")
             self._makes_way = True
             self._stopping.terminate()
         has_trained = self._notes & {Note.MEMBER, Note.OTHER_BACKEND}
@@ -307,7 +307,7 @@ class Launcher:
             self._processes.kill_all()
 
     def _move_ranks(self, host: str, port: int) -> None:
-        say(f"a spare has replaced the first node, so the store is now at {host}:{port}")
+        say(f"a spare node has replaced the first one, so the store is now at {host}:{port}")
         for child in self._running():
             child.record.store = f"{host} {port}".encode()
             # torch would call the old address until its timeout.

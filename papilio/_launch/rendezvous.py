@@ -264,7 +264,9 @@ class Rendezvous(contextlib.ExitStack):
         assert self._network is not None
         placement = self._placement
         if self._node_rank < placement.nodes:
-            say(f"a spare has taken the place of node {self._node_rank}, which was this node's")
+            say(
+                f"a spare node has taken the place of node {self._node_rank}, which was this node's"
+            )
         if self._store is not None:
             self._clear_store(kept=network.PREFIX)
         elif not _is_local(placement.address):  # there, the port belongs to the first node
@@ -293,7 +295,7 @@ class Rendezvous(contextlib.ExitStack):
                 return False
             self._node_rank = places.place
             self.generation = places.holder(places.place).generation
-        say(f"this spare takes the place of node {self._node_rank}")
+        say(f"this spare node takes the place of node {self._node_rank}")
         return True
 
     def _open_store(self) -> None:

@@ -56,7 +56,7 @@ class _Keeper(threading.Thread):
         """A rank that wakes up before its launcher must not displace the rank of the spare."""
         record = _heartbeat.record()
         if record and client.call("add", keys.generation(self.node.index), 0) > record.generation:
-            self.node.say("exits, because a spare has taken the place of its node")
+            self.node.say("exits, because a spare node has replaced its own")
             os.kill(os.getpid(), signal.SIGKILL)
 
     def _is_member(self) -> bool:
