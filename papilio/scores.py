@@ -70,6 +70,11 @@ def build_parser() -> Parser:
         metavar="FILE",
         help="check that the ledger has the work on a miner's receipts",
     )
+    parser.add_argument(
+        "--pending",
+        action="store_true",
+        help="also give points for pending samples, which no audit has checked",
+    )
     parser.add_argument("--plot", metavar="FILE", help="also write a plot (.png, .svg or .pdf)")
     for name, default in DEFAULT_WEIGHTS._asdict().items():
         text = f"the weight of {name} (default: {default})"
@@ -131,11 +136,12 @@ def _show(options: argparse.Namespace, weights: Weights) -> int:
     status = _check_receipts(options.receipts, chain) if options.receipts else 0
     if cut_line:
         _say(f"line {cut_line} is cut off and does not count; all lines before it are intact")
-    tally, scores = chain.tally, chain.tally.scores(weights)
+    tally, scores = chain.tally, chain.tally.scores(weights, options.pending)
     if not any(one.score for one in scores):
         _say("no member has earned anything, so all scores are 0")
     if (pending := sum(score.pending for score in scores)) and not options.json:
-        _say(f"{pending} samples are pending; they are paid when an audit has verified them")
+        when = "although no audit" if options.pending else "when an audit"
+        _say(f"{pending} samples are pending; they are paid {when} has verified them")
     if (failed := sum(score.failed for score in scores)) and not options.json:
         _say(f"{failed} samples have failed and are not paid; the validators' logs say why")
     title = f"job {jobs[-1]}, verified up to window {len(chain)} (step {tally.step})"

@@ -280,9 +280,13 @@ class Tally:
             if seen["bytes_per_second"] is not None:
                 account.rates.setdefault(report["id"], []).append(seen["bytes_per_second"])
 
-    def scores(self, weights: Weights = DEFAULT_WEIGHTS) -> list[Score]:
+    def scores(self, weights: Weights = DEFAULT_WEIGHTS, pays_pending: bool = False) -> list[Score]:
         """In the order of the ranks."""
-        earners = [one for one in self.accounts.values() if one.earned]
+        paid = {
+            member: dataclasses.replace(account, pending=0) if pays_pending else account
+            for member, account in self.accounts.items()
+        }
+        earners = [one for one in paid.values() if one.earned]
 
         def usual(values: Iterable[float | None]) -> float:
             earned = (one.earned for one in earners)
@@ -313,7 +317,7 @@ class Tally:
                 id=member,
                 name=one.name,
                 ranks=tuple(sorted(one.ranks)),
-                score=points(one) / total if total else 0.0,
+                score=points(paid[member]) / total if total else 0.0,
                 samples=one.samples,
                 bandwidth=one.bandwidth,
                 rtt=one.rtt,

@@ -204,6 +204,15 @@ def test_only_failed_samples_lower_a_score(run):
     assert column(outcome, "name") == ["kept"] * 3
 
 
+def test_pending_samples_earn_points_only_on_request(run):
+    lines = signed([home_report(mined(1, 300), mined(2, 300, verified=100, failed=200))])
+    assert column(run(lines, "--json"), "score") == [0, 1]
+    outcome = run(lines, "--json", "--pending")
+    assert column(outcome, "score") == [0.75, 0.25]
+    assert balances(outcome) == [(0, 300, 0), (100, 0, 200)]
+    assert "although no audit has verified them" in run(lines, "--pending")[2]
+
+
 def test_a_sample_is_decided_once_whichever_rank_has_trained_on_it(run):
     both_ranks = home_report(mined(1, verified=150, failed=50), mined(1) | {"rank": 2})
     repeated = home_report(mined(1, 0, verified=150, failed=50))
