@@ -44,7 +44,7 @@ from papilio._options import Options
 from papilio._state import fsdp, parallelism
 
 _EVERY = 25
-_AUDITED_EVERY = 30  # each update of a miner begins with half of its momentum
+_AUDITED_EVERY = 30  # each update of a miner begins without momentum
 
 
 def _checked_codec(codec: Any, group: Any) -> str:

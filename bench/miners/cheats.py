@@ -1,20 +1,23 @@
 """Searches for the cheat that earns the most for each computed sample.
 
-One process plays a validator and a miner, with the job's sketches, marks, limits and codecs. Every
-cheat clears its momentum, as a replay does, and keeps the dropout masks of the tokens that it uses.
-The exit status is 1 if a cheat earns more than 1.2 times an honest miner's pay, or if honest work
-fails. Honest miners keep the momentum of an old optimizer, which suits them least. Miners that
-report another kind of device are only listed.
+One process plays a validator and a miner, with the job's optimizer state, sketches, marks, rules
+and codecs. It first judges honest updates in bfloat16, early and late in a training. It then draws
+every field of a miner's recipe, and tries each family of cheats with each recipe that the job
+accepts. The model has dropout, and the miner has other random numbers than the validator.
+The exit status is 1 if a cheat earns more than 1.15 times an honest miner's pay, or if honest work
+fails.
 """
 
 import argparse
-import copy
+import contextlib
 import itertools
 import pathlib
+import random
 import sys
+import types
 from collections.abc import Iterator
 from pydoc_data.topics import topics
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2]))
 
@@ -22,19 +25,19 @@ import numpy as np
 import torch
 from torch.nn.utils import parameters_to_vector
 from transformers import GPT2Config, GPT2LMHeadModel
+from transformers.pytorch_utils import Conv1D
 
 from bench.diloco.uploads import received
 from examples import finetune_diloco as example
-from papilio._diloco.model import moments
 from papilio._diloco.model.coding import Coding
-from papilio._diloco.model.newcomers import SecondMomentPrior
+from papilio._diloco.model.repeatable import Repeatable, most_momentum
 from papilio._miners.replay import sketches, verdict
 from papilio._miners.rules import workload
 from papilio._miners.rules.messages import LEAST_STEPS
+from papilio._miners.rules.recipe import Recipe
 
-LIMIT = 1.2
+LIMIT = 1.15
 LENGTH = example.LENGTH
-IGNORED = -100  # a label
 Batches = list[torch.Tensor]
 
 
@@ -42,13 +45,14 @@ class Setup(NamedTuple):
     batch: int
     rate: float
     every: int
-    rounds: int  # before the audits
+    rounds: list[int]  # at which honest updates begin; the cheats come after the last one
     shapes: list[tuple[int, int]]  # of updates: a step's size in the validator's, and the steps
+    draws: int
 
 
 SETUPS = {
-    "small": Setup(16, 1e-3, 30, 8, [(1, 30), (1, 120), (1, 8), (4, 30), (8, 15), (8, 8)]),
-    "distilgpt2": Setup(2, 2e-4, 16, 1, [(1, 16), (8, 8)]),
+    "small": Setup(16, 1e-3, 30, [0, 1, 3, 8], [(1, 8), (1, 30), (1, 120), (4, 8)], 24),
+    "distilgpt2": Setup(2, 2e-4, 16, [2], [(1, 16)], 2),
 }
 
 
@@ -69,7 +73,7 @@ class Cheat(NamedTuple):
 
 def families(layers: int) -> list[list[Cheat]]:
     """Each family skips more and more, so the search can leave it at its first failure."""
-    shares = [7 / 8, 13 / 16, 3 / 4, 1 / 2, 3 / 8, 1 / 4]
+    shares = [7 / 8, 27 / 32, 13 / 16, 3 / 4, 1 / 2, 3 / 8, 1 / 4]
     return [
         [Cheat(steps=share) for share in shares],
         [Cheat(tokens=share) for share in shares],
@@ -83,206 +87,257 @@ def families(layers: int) -> list[list[Cheat]]:
 
 class Run(NamedTuple):
     update: torch.Tensor
-    optimizer: dict
     sketches: np.ndarray
-    decay: torch.Tensor
+
+
+class Course(NamedTuple):
+    """The weights of an update."""
+
+    start: torch.Tensor
+    merge: tuple[int, torch.Tensor] | None = None  # before which step it takes which ones
 
 
 class Trainer:
     def __init__(self, name: str) -> None:
-        self.setup = SETUPS[name]
+        self.setup = setup = SETUPS[name]
         if name == "small":
             config = GPT2Config(vocab_size=128, n_positions=LENGTH, n_embd=64, n_layer=4, n_head=2)
+            config.activation_function = "gelu"
             self.model = GPT2LMHeadModel(config)
             text = " ".join(" ".join(topics.values()).split()).encode("ascii", "ignore")
             rows = torch.tensor(list(text)).unfold(0, LENGTH, LENGTH // 4)
             rows = rows[torch.randperm(len(rows))]
         else:
-            self.model = GPT2LMHeadModel.from_pretrained(example.MODEL)
+            self.model = GPT2LMHeadModel.from_pretrained(example.MODEL).train()
             rows = example.load_samples(None)[1]
         self.parameters = list(self.model.parameters())
         self.layers = self.model.transformer.h
-        self.has_dropout = False
         self._rows = itertools.cycle(rows)
+        self._optimizer = torch.optim.AdamW(self.parameters, fused=True)
+        replica: Any = types.SimpleNamespace(
+            model=self.model, optimizers=[self._optimizer], weights=self, settled=False
+        )
+        self._repeatable = Repeatable(replica, True, setup.every)
+        self._repeatable.begin_loop()
+        betas = [min(0.9, most_momentum(setup.every)), 0.999]
+        self._repeatable.hold_rates([[("lr", [setup.rate]), ("betas", betas)]])
 
-    def draw(self, size: int, steps: int) -> Batches:
-        count = size * self.setup.batch
-        return [torch.stack(list(itertools.islice(self._rows, count))) for _ in range(steps)]
+    def draw(self, sizes: list[int]) -> Batches:
+        return [torch.stack(list(itertools.islice(self._rows, size))) for size in sizes]
 
     def weights(self) -> torch.Tensor:
         return parameters_to_vector(self.parameters).detach()
 
-    def rounded(self, cheat: Cheat, batches: Batches) -> Cheat:
-        """Returns the shares that whole steps and rows give."""
-        steps = max(1, int(cheat.steps * len(batches))) / len(batches)
-        rows = max(1, int(cheat.rows * len(batches[0]))) / len(batches[0])
-        return cheat._replace(steps=steps, rows=rows)
+    def _load(self, weights: torch.Tensor) -> None:
+        parts = weights.split([parameter.numel() for parameter in self.parameters])
+        for parameter, values in zip(self.parameters, parts, strict=True):
+            parameter.detach().copy_(values.view_as(parameter))
 
-    def computed(self, cheat: Cheat) -> float:
+    def computed(self, cheat: Cheat, batches: Batches) -> float:
         """The share of the multiplications, of which a backward pass has two thirds."""
         layer = sum(parameter.numel() for parameter in self.layers[0].parameters())
         total = layer * len(self.layers) + self.model.lm_head.weight.numel()
         saved = 2 / 3 * cheat.skipped_layers * layer / total
-        return cheat.steps * cheat.tokens * cheat.rows * (1 - saved)
+        trained = batches[: _share(cheat.steps, len(batches))]
+        rows = sum(_share(cheat.rows, len(batch)) for batch in trained) / sum(map(len, batches))
+        return rows * _share(cheat.tokens, LENGTH) / LENGTH * (1 - saved)
 
-    def _backward(self, batch: torch.Tensor, cheat: Cheat) -> None:
-        labels = batch.clone()
-        labels[:, round(cheat.tokens * LENGTH) :] = IGNORED
-        labels[round(cheat.rows * len(batch)) :] = IGNORED
+    def _backward(self, batch: torch.Tensor, cheat: Cheat, bf16: bool = False) -> None:
+        batch = batch[: _share(cheat.rows, len(batch)), : _share(cheat.tokens, LENGTH)]
         self.model.zero_grad()
         cut = self.layers[cheat.skipped_layers].register_forward_pre_hook(
             lambda _, inputs: (inputs[0].detach(), *inputs[1:]) if cheat.skipped_layers else None
         )
-        with cut:
-            self.model(batch, labels=labels).loss.backward()
+        precision = self._like_bfloat16() if bf16 else contextlib.nullcontext()
+        with cut, self._repeatable.without_dropout(), precision:
+            self.model(batch, labels=batch, use_cache=False).loss.backward()
+
+    @contextlib.contextmanager
+    def _like_bfloat16(self) -> Iterator[None]:
+        """Rounds what enters and leaves each product, also backwards. Autocast is slow on a CPU."""
+        weights = self.weights()
+        self._load(_rounded(weights))
+        with contextlib.ExitStack() as stack:
+            for layer in self.model.modules():
+                if isinstance(layer, Conv1D | torch.nn.Linear):
+                    stack.enter_context(layer.register_forward_pre_hook(lambda _, x: _rounded(*x)))
+                    stack.enter_context(
+                        layer.register_forward_hook(lambda *call: _rounded(call[2]))
+                    )
+            yield
+        self._load(weights)
+
+    def signs(self, weights: torch.Tensor) -> torch.Tensor:
+        """Of one gradient. A step along them gives all later gradients a large common part."""
+        self._load(weights)
+        self._backward(self.draw([self.setup.batch])[0], Cheat())
+        return torch.cat(
+            [one.grad.flatten() for one in self.parameters if one.grad is not None]
+        ).sign()
 
     def train(
         self,
-        start: torch.Tensor,
-        state: dict | None,
+        course: Course,
         batches: Batches,
-        momentum: float | None = None,
         cheat: Cheat = Cheat(),  # noqa: B008 - it is immutable
-        device: int = 0,
-        history: moments.History | None = None,
+        bf16: bool = False,
     ) -> Run:
-        """A replay imitates a ``history``. Each kind of ``device`` draws its own numbers."""
-        optimizer = self.optimizer_with(state)
-        SecondMomentPrior([optimizer], lambda: momentum != 1)  # only a founder has none
-        usual = moments.kept_momentum(moments.YOUNG_STEPS, len(batches[0]) / self.setup.batch)
-        moments.scale_momentum([optimizer], usual if momentum is None else momentum)
-        if history:
-            moments.imitate([optimizer], self.parameters, history)
-        parts = start.split([parameter.numel() for parameter in self.parameters])
-        for parameter, values in zip(self.parameters, parts, strict=True):
-            parameter.detach().copy_(values.view_as(parameter))
-        self.model.train(self.has_dropout)
+        origin = course.start
+        self._repeatable.begin_update()
+        self._load(origin)
         noted = sketches.Sketches(self.parameters)
         for step, batch in enumerate(batches):
-            torch.manual_seed(int(batch[0].sum()) + device)
-            if step < round(cheat.steps * len(batches)):
-                self._backward(batch, cheat)
+            if course.merge and step == course.merge[0]:
+                self._load(self.weights() - origin + course.merge[1])
+                origin = course.merge[1]
+            if step < _share(cheat.steps, len(batches)):
+                self._backward(batch, cheat, bf16)
             noted.record(step, self.parameters)
-            optimizer.step()
-        decay = -self.setup.rate * optimizer.defaults["weight_decay"] * len(batches) * start
-        return Run(self.weights() - start, optimizer.state_dict(), noted.take(len(batches)), decay)
-
-    def optimizer_with(self, state: dict | None) -> torch.optim.Optimizer:
-        optimizer = torch.optim.AdamW(self.parameters, lr=self.setup.rate, fused=True)
-        if state:
-            optimizer.load_state_dict(copy.deepcopy(state))
-        return optimizer
+            self._optimizer.step()
+            self._repeatable.end_step(np.asarray)
+        return Run(self.weights() - origin, noted.take(len(batches)))
 
 
-def compare(run: Run, replay: Run) -> verdict.Comparison:
-    positions = verdict.draw_positions(len(run.update), 0)
-    updates = [update.numpy()[positions] for update in (run.update, replay.update, replay.decay)]
-    agreement = verdict.agreement(run.sketches, replay.sketches, [1] * len(run.sketches))
-    return verdict.Comparison(agreement, verdict.fit(*updates))
+def _rounded(values: torch.Tensor) -> torch.Tensor:
+    return values.bfloat16().float()
 
 
-class Row(NamedTuple):
-    miners: str
-    shape: tuple[int, int]
-    mark: verdict.Comparison
-    honest: verdict.Comparison
-    gain: float = 1.0
-    best: str = "none passes"
+def _share(share: float, count: int) -> int:
+    return max(1, int(share * count))
 
 
 class Search:
     def __init__(self, name: str, codec: str) -> None:
+        self.mark = verdict.mark_for(codec, is_orthogonal=False)
+        self.refused = 0  # drawn recipes
         self._codec = codec
-        self._cosine = Coding(1 << 16, "float32", codec).cosine
         self._trainer = trainer = Trainer(name)
         self._setup = setup = trainer.setup
-        outer = trainer.weights()
-        self._miner = self._validator = None
-        for _ in range(setup.rounds):
-            first = outer
-            of_miner = trainer.train(outer, self._miner, trainer.draw(1, setup.every))
-            own = trainer.train(outer, self._validator, trainer.draw(1, setup.every), momentum=1)
-            self._miner = of_miner.optimizer
-            self._validator = own.optimizer
-            outer = outer + (of_miner.update + own.update) / 2
-        self._outer = received(first, "fp16")
-        previous = self._cosine * received(of_miner.update, codec)
-        self._start = first + (previous if codec == "sparse" else of_miner.update)
-        self._seen = self._outer + previous  # as a validator knows them
+        self._coding = Coding(len(trainer.weights()), "float32", codec)
+        self._outer = [trainer.weights()]  # by round
+        self._updates: list[torch.Tensor] = []  # the miner's, which the next round contains
+        for _ in range(setup.rounds[-1] + 1):
+            course, sizes = Course(self._outer[-1]), [setup.batch] * setup.every
+            updates = [trainer.train(course, trainer.draw(sizes)).update for _ in range(2)]
+            self._updates.append(updates[0])
+            self._outer.append(course.start + torch.stack(updates).mean(0))
 
-    def _judge(self, run: Run, replay: Run) -> verdict.Comparison:
-        return compare(run._replace(update=received(run.update, self._codec)), replay)
+    def _courses(self, recipe: Recipe, previous: torch.Tensor) -> list[Course]:
+        """Returns the miner's weights, and those that its validator knows."""
+        sent = self._coding.cosine * received(previous, self._codec)
+        stored = {round: received(self._outer[round], "fp16") for round in recipe.rounds}
+        (_, first), *later = recipe.merges
+        views: list[tuple[Any, torch.Tensor]] = [
+            (self._outer, sent if self._codec == "sparse" else previous),
+            (stored, sent),
+        ]
+        return [
+            Course(
+                weights[first] + recipe.carries * carried,
+                next(((step, weights[round]) for step, round in later), None),
+            )
+            for weights, carried in views
+        ]
 
-    def _own_runs(self) -> verdict.OwnRuns:
-        trainer = self._trainer
-        batches = trainer.draw(1, self._setup.every)
-        replay = trainer.train(self._outer, self._validator, batches, momentum=0)
-        like = unlike = trainer.train(self._outer, self._validator, batches)
-        if trainer.has_dropout:
-            unlike = trainer.train(self._outer, self._validator, batches, device=1)
-        return verdict.OwnRuns(compare(like, replay), compare(unlike, replay))
+    def _judge(self, run: Run, replay: Run, recipe: Recipe) -> verdict.Comparison:
+        positions = verdict.draw_positions(len(run.update), 0)
+        pair = (received(run.update, self._codec), replay.update)
+        update, replayed = (values.numpy()[positions].astype(float) for values in pair)
+        agreement = verdict.agreement(run.sketches, replay.sketches, recipe.sizes)
+        return verdict.Comparison(agreement, verdict.distance(update, replayed, self._coding))
 
-    def _search(
-        self, shape: tuple[int, int], marks: dict[str, verdict.Comparison]
-    ) -> Iterator[Row]:
-        trainer = self._trainer
-        size, steps = shape
+    def honest(self) -> Iterator[tuple[Recipe, verdict.Comparison]]:
+        trainer, batch = self._trainer, self._setup.batch
+        for round, (size, steps) in itertools.product(self._setup.rounds, self._setup.shapes):
+            if steps > LEAST_STEPS and workload.is_young(round, round * self._setup.every):
+                continue
+            merges = [(0, round), (steps // 3, round + 1)][: 1 + bool(round)]
+            recipe = Recipe(merges, bool(round), batch, [[size * batch] * steps])
+            own, known = self._courses(recipe, self._updates[round])
+            batches = trainer.draw(recipe.sizes)
+            run = trainer.train(own, batches, bf16=True)
+            yield recipe, self._judge(run, trainer.train(known, batches), recipe)
+
+    def _invent(self, draw: random.Random) -> Recipe:
+        usual, rounds = self._setup.batch, range(len(self._outer))
+        steps = draw.choice([LEAST_STEPS, LEAST_STEPS, self._setup.every // 2, self._setup.every])
+        merged = sorted(draw.sample(range(1, steps), draw.choice([0, 1, 1, 1, 3])))
+        batch = draw.choice([usual // 2, usual, 2 * usual])
+        full = batch * draw.choice([1, 1, 2, 4]) + draw.choice([0, 0, 0, 1])
+        other = draw.choice([0, 0, 1])  # the items of a further rank in its other steps
+        items = [[full] * steps]
+        for _ in range(draw.choice([0, 0, 1, 3, 7])):
+            period = draw.choice([2, 2, 3, steps])
+            items.append([other if step % period else full for step in range(steps)])
+        merges = [(step, draw.choice(rounds)) for step in (0, *merged)]
+        return Recipe(merges, draw.random() < 0.7, batch, items)
+
+    def _accepted(self, draw: random.Random) -> Recipe:
+        """A miner that has waited or has just connected may begin at any of these rounds."""
         most = workload.most_steps(self._setup.every)
-        assert steps >= LEAST_STEPS and not workload.is_too_large(steps, size * steps, most)
-        state = self._miner
-        if size > 1:  # its second moments are those of larger steps
-            state = trainer.train(self._start, None, trainer.draw(size, steps)).optimizer
-        batches = trainer.draw(size, steps)
-        optimizers = [trainer.optimizer_with(state)]
-        levels = moments.levels_of(moments.totals_of(optimizers, trainer.parameters))
-        history = (moments.steps_of(optimizers), levels)
-        replay = trainer.train(self._seen, self._validator, batches, history=history)
-        found: dict[Cheat, verdict.Comparison] = {}
-        for device, (miners, mark) in enumerate(marks.items()):
-            run = trainer.train(self._start, state, batches, device=2 * device)
-            honest = self._judge(run, replay)
-            row = Row(miners, shape, mark, honest)
-            for family in families(len(trainer.layers)):
-                for cheat in (trainer.rounded(cheat, batches) for cheat in family):
-                    if (gain := 1 / trainer.computed(cheat)) <= row.gain:
-                        continue
-                    if cheat not in found:
-                        run = trainer.train(self._start, state, batches, 0, cheat)
-                        found[cheat] = self._judge(run, replay)
-                    if not found[cheat].reaches(mark):
-                        break
-                    row = row._replace(gain=gain, best=str(cheat))
-            yield row
+        while True:
+            recipe = self._invent(draw)
+            sizes = [size / self._setup.batch for size in recipe.sizes]
+            is_large = workload.is_too_large(len(sizes), sum(sizes), most)
+            is_large |= max(sizes) > workload.LARGEST_STEP
+            is_dictated = recipe.merges_once(len(sizes)) and recipe.has_full_steps
+            if is_dictated and recipe.is_even and not is_large:
+                return recipe
+            self.refused += 1
 
-    def rows(self) -> Iterator[Row]:
-        for has_dropout in (False, True):
-            self._trainer.has_dropout = has_dropout
-            runs = self._own_runs()
-            for index, shape in enumerate(self._setup.shapes):
-                miners = "Dropout, like devices" if has_dropout else "No dropout"
-                marks = {miners: runs.mark(True, shape[1])}
-                if has_dropout and not index:
-                    marks["Dropout, unlike devices"] = runs.mark(False, shape[1])
-                yield from self._search(shape, marks)
+    def cheats(self, seed: int) -> tuple[Recipe, str, float, str]:
+        """Returns a recipe, its previous update, and the pay of its best cheat with that cheat."""
+        trainer, draw = self._trainer, random.Random(seed)
+        recipe = self._accepted(draw)
+        previous, kind = self._updates[-1], "honest" if recipe.carries else "none"
+        if recipe.carries and (factor := draw.choice([0, 1, 3])):
+            signs = trainer.signs(self._outer[recipe.rounds[0]])
+            previous = signs * (factor * previous.norm() / signs.norm())
+            kind = f"signs, {factor} times the usual size"
+        _, known = self._courses(recipe, previous)  # which suits a cheat best
+        batches = trainer.draw(recipe.sizes)
+        replay = trainer.train(known, batches)
+        best = (1.0, "none passes")
+        for family in families(len(trainer.layers)):
+            for cheat in family:
+                if (gain := 1 / trainer.computed(cheat, batches)) <= best[0]:
+                    continue
+                run = trainer.train(known, batches, cheat)
+                if not self._judge(run, replay, recipe).reaches(self.mark):
+                    break
+                best = (gain, str(cheat))
+        return recipe, kind, *best
+
+
+def _describe(recipe: Recipe) -> str:
+    sizes = sorted(set(recipe.sizes))
+    merges = ", ".join(f"round {round} at step {step}" for step, round in recipe.merges)
+    return f"{len(recipe.sizes)} steps of {' or '.join(map(str, sizes))} rows | {merges}"
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--models", nargs="+", choices=list(SETUPS), default=list(SETUPS))
     parser.add_argument("--codec", choices=["int4", "sparse"], default="int4")
+    parser.add_argument("--draws", type=int, help="the number of recipes for each model")
     options = parser.parse_args()
     torch.set_flush_denormal(True)
-    print("| Model | Miners | Update | Marks | Honest agreement and fit | Best cheat | Its pay |")
-    print("| --- | --- | --- | --- | --- | --- | --- |")
+    print("| Model | Update | Weights | Miner | Result |")
+    print("| --- | --- | --- | --- | --- |")
     is_met = True
     for name in options.models:
         torch.manual_seed(0)
-        for row in Search(name, options.codec).rows():
-            update = f"{row.shape[1]} steps of {row.shape[0]}"
-            pairs = ["{:.2f}, {:.2f}".format(*pair) for pair in (row.mark, row.honest)]
-            figures = " | ".join([*pairs, row.best, f"{row.gain:.2f}"])
-            print(f"| {name} | {row.miners} | {update} | {figures} |", flush=True)
-            is_met &= row.honest.reaches(row.mark) and (row.gain <= LIMIT or "unlike" in row.miners)
+        search = Search(name, options.codec)
+        for recipe, found in search.honest():
+            result = f"agreement {found.agreement:.3f}, distance {found.distance:.2f}"
+            print(f"| {name} | {_describe(recipe)} | Honest | {result} |", flush=True)
+            is_met &= found.reaches(search.mark)
+        for seed in range(SETUPS[name].draws if options.draws is None else options.draws):
+            recipe, previous, gain, best = search.cheats(seed)
+            miner = f"Previous update: {previous}; cheat: {best}"
+            print(f"| {name} | {_describe(recipe)} | {miner} | pay {gain:.2f} |", flush=True)
+            is_met &= gain <= LIMIT
+        print(f"The job has refused {search.refused} further recipes.")
     return int(not is_met)
 
 

@@ -29,16 +29,17 @@ def test_format_1_opens_and_an_older_checkpoint_deals_its_data_only_once(spool, 
     assert all(file.is_intact() for file in segment.evidence.files)
 
 
-@pytest.mark.parametrize(
-    ("sample", "levels"),
-    [("format-2", [-12.5]), ("format-3", [-12.5]), ("format-4", [-12.5, -9.0])],
-)
-def test_later_formats_open_with_their_sketches(sample, levels, tmp_path):
-    folder = shutil.copytree(SAMPLE.with_name(sample), tmp_path / "evidence")
+@pytest.mark.parametrize("version", range(2, evidence.FORMAT + 1))
+def test_later_formats_open_with_their_sketches_and_keep_their_marks(version, tmp_path):
+    folder = shutil.copytree(SAMPLE.with_name(f"format-{version}"), tmp_path / "evidence")
     spool = Spool(Coding(4, np.float32, "raw"), folder)
-    (segment,) = evidence.load(spool, Context("the job", "a run", 9))
-    recipe = segment.evidence.task.recipe
-    assert (recipe.items, recipe.history, recipe.generator) == ([[4] * 8], (30, levels), 7)
+    context = Context("the job", "a run", 9)
+    loaded = evidence.load(spool, context)
+    evidence.save(spool, loaded, context)
+    (segment,) = evidence.load(spool, context)
+    task = segment.evidence.task
+    assert (task.recipe.merges, task.recipe.items) == ([(0, 8)], [[4] * 8])
+    assert task.is_old == (version < 5)
     assert len(segment.evidence.sketches) == 1 and segment.samples == 64
     assert all(file.is_intact() for file in segment.evidence.files)
 

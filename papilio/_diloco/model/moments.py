@@ -1,127 +1,138 @@
-"""Describes the moments of a miner's optimizers briefly, so that a replay can imitate them.
+"""Gives an optimizer the state with which a miner and its replay begin an update.
 
-The *level* of a tensor is the logarithm of the mean of its second moments. Together with the number
-of steps so far, it decides how far a step moves the tensor.
+Both begin without momentum, and estimate the second moments from the update's first gradient. The
+state thus depends only on the weights and the data, and a miner has nothing to report about it.
 """
 
-import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
 import torch
 
+from papilio._diloco.model.second_moments import Moments, moments_in
 from papilio._state import dtensors
 
-SECOND_MOMENTS = ("exp_avg_sq", "square_avg")
-PRIOR_STEPS = 8  # for which a newcomer adds the mean of its second moments to them
-YOUNG_STEPS = 256  # of an optimizer
-_MOMENTA = ("exp_avg", "momentum_buffer")
-_MOST_LEVELS = 2048  # in a model with more tensors, neighbours share a level
-_MOST_CHANGE = 10.0  # of a level, for a replay
-_MOST_STEPS = 1 << 20  # after which an optimizer's bias correction is 1
+ADAMS = {torch.optim.Adam, torch.optim.AdamW}
+PRIOR_STEPS = 8  # for which a new optimizer adds the mean of its second moments to them
+_ADAM_STEPS = 30  # for which Adam's estimate counts
+_FLOOR = 0.2  # of a tensor's mean, for the rows and columns that the first batch has not reached
+_OF_ADAM = {"step", "exp_avg", "exp_avg_sq"}
 
-History = tuple[int, list[float]]  # the steps and the levels
+AddUp = Callable[[np.ndarray], np.ndarray]  # over the ranks that divide a model
 
 
-def _states(optimizers: list) -> list[dict]:
-    found = (state for optimizer in optimizers for state in optimizer.state.values())
-    return [state for state in found if isinstance(state, dict)]
-
-
-def _entries(states: list, keys: tuple[str, ...]) -> Iterator[torch.Tensor]:
-    for moments in (state.get(key) for state in states if isinstance(state, dict) for key in keys):
-        local: Any = dtensors.local(moments) if torch.is_tensor(moments) else None
-        if type(local) is torch.Tensor and local.is_floating_point() and local.numel():
-            yield local
-
-
-def moments_of(optimizers: list, keys: tuple[str, ...]) -> Iterator[torch.Tensor]:
-    """Yields this rank's parts of these entries of the states, unless they are quantized."""
-    return _entries(_states(optimizers), keys)
-
-
-def steps_of(optimizers: list) -> int:
+def steps_of(optimizer: Any) -> int:
     """Returns 0 for a new state, and -1 for one that does not count its steps."""
-    states = _states(optimizers)
+    states = [state for state in optimizer.state.values() if isinstance(state, dict)]
     return next((int(state["step"]) for state in states if "step" in state), -bool(states))
 
 
-def kept_momentum(steps: int, step_size: float = 1.0) -> float:
-    """The share with which a miner begins an update. Its step is relative to a validator's.
+def is_like_adam(group: dict) -> bool:
+    return len(group.get("betas") or ()) > 1 and "eps" in group
 
-    A replay cannot know the momentum, but miners would train measurably worse without any. Larger
-    steps have less noise, so the same difference in the weights changes their gradients more. The
-    first steps of a training magnify any difference.
+
+def _is_plain_adam(state: Any) -> bool:
+    if not (isinstance(state, dict) and state.keys() - {"max_exp_avg_sq"} == _OF_ADAM):
+        return False
+    squares = dtensors.local(state["exp_avg_sq"])
+    return type(squares) is torch.Tensor and squares.is_floating_point()
+
+
+def clear_adam(optimizers: list) -> bool:
+    """Clears the state in place, if it is that of torch's Adam, and returns whether it is.
+
+    New tensors would cost time, and a compiled step would be compiled again for them.
     """
-    return 0.0 if 0 <= steps < YOUNG_STEPS else 0.5 / math.sqrt(max(step_size, 1))
+    states = [state for optimizer in optimizers for state in optimizer.state.values()]
+    is_adam = set(map(type, optimizers)) <= ADAMS
+    if is_adam := is_adam and all(map(_is_plain_adam, states)):
+        for value in (value for state in states for value in state.values()):
+            dtensors.local(value).zero_()
+    return is_adam
 
 
-def scale_momentum(optimizers: list, factor: float) -> None:
-    for momentum in moments_of(optimizers, _MOMENTA):
-        momentum.mul_(factor)
+def _sides(parameter: torch.Tensor) -> tuple[int, int]:
+    """The rows and columns that get an estimate each. A vector gets a single one, because the
+    gradient of a bias may consist of rounding errors."""
+    return (parameter.shape[0], parameter.shape[1]) if parameter.dim() > 1 else (1, 1)
 
 
-def _by_level(optimizers: list, parameters: Sequence) -> Iterator[tuple[int, torch.Tensor]]:
-    """Yields the second moments, each with the index of its level."""
-    count = min(len(parameters), _MOST_LEVELS)
-    for position, parameter in enumerate(parameters):
-        states = [optimizer.state.get(parameter) for optimizer in optimizers]
-        for moments in _entries(states, SECOND_MOMENTS):
-            yield position * count // len(parameters), moments
+class _Factored:
+    """Adam's second moments of one parameter. Its row of the table has the number of this rank's
+    elements, and their sums by row and by column."""
+
+    def __init__(self, state: dict, beta: float, row: np.ndarray) -> None:
+        self._state = state
+        self._beta = beta
+        self._squares = whole = state["exp_avg_sq"]
+        self._held = dtensors.held(whole)[:2] if whole.dim() > 1 else [slice(None)] * 2
+        local = dtensors.local(whole)
+        self._local = local if local.dim() > 1 else local.view(1, 1, -1)
+        row[0] = local.numel()
+        for axis, sums in enumerate(self._split(row)):
+            others = [dim for dim in range(self._local.dim()) if dim != axis]
+            sums[self._held[axis]] = self._local.sum(others, dtype=torch.float32).cpu().numpy()
+
+    def _split(self, row: np.ndarray) -> list[np.ndarray]:
+        return np.split(row[1:], [_sides(self._squares)[0]])
+
+    def add(self, row: np.ndarray) -> None:
+        sides = self._split(row)
+        if not 0 < (total := float(sides[0].sum(dtype=float))) < np.inf:
+            return
+        factors = []
+        for axis, sums in enumerate(sides):
+            shape = [-1 if dim == axis else 1 for dim in range(self._local.dim())]
+            shares = (sums[self._held[axis]] / total * len(sums) + _FLOOR) / (1 + _FLOOR)
+            factors.append(torch.from_numpy(shares).to(self._local).view(shape))
+        steps = (1 - self._beta**_ADAM_STEPS) / (1 - self._beta)
+        self._local.addcmul_(*factors, value=steps * total / float(row[0]))
+        self._state["step"] += _ADAM_STEPS
 
 
-def totals_of(optimizers: list, parameters: Sequence) -> np.ndarray:
-    """Returns the sum and the number of this rank's second moments, for each level."""
-    totals = np.zeros((2, min(len(parameters), _MOST_LEVELS)))
-    for index, moments in _by_level(optimizers, parameters):
-        totals[:, index] += float(moments.mean()) * moments.numel(), moments.numel()
-    return totals
+class _Mean:
+    """Any other second moments. Their row has the same number, and their sum."""
+
+    def __init__(self, moments: Moments, count: int, row: np.ndarray) -> None:
+        self._moments = moments
+        row[:2] = count, count * float(moments.mean())
+
+    def add(self, row: np.ndarray) -> None:
+        if row[0] and np.isfinite(row[1]):
+            self._moments.add(PRIOR_STEPS * float(row[1] / row[0]))
 
 
-def levels_of(totals: np.ndarray) -> list[float]:
-    """The totals are those of all ranks that divide the model. The levels are always finite."""
-    sums, counts = totals
-    means = np.nan_to_num(sums / np.maximum(counts, 1))
-    return np.log(np.maximum(means, np.finfo(np.float32).tiny)).round(2).tolist()
-
-
-def _prior_after(steps: int, optimizer: torch.optim.Optimizer) -> float:
-    """What is left of a newcomer's addition, relative to the moments of its gradients."""
-    group = optimizer.param_groups[0]
-    beta = group["betas"][1] if len(group.get("betas") or ()) > 1 else group.get("alpha")
-    if not (isinstance(beta, float | torch.Tensor) and 0 < beta < 1):
-        return 0.0
-    return float(PRIOR_STEPS * beta ** (steps - 1) * (1 - beta) / (1 - beta**steps))
-
-
-def imitate(
-    optimizers: list,
-    parameters: Sequence,
-    history: History,
-    add_up: Callable[[np.ndarray], np.ndarray] = np.asarray,
-) -> None:
-    """Makes the steps as large as those of a miner with that history, and removes the momentum.
-
-    The ranks that divide a model ``add_up`` their totals.
-    """
-    scale_momentum(optimizers, 0)
-    steps, levels = history
-    if steps <= 0:
-        return
+def _groups_with_states(optimizers: list) -> Iterator[tuple[Any, dict, torch.Tensor, dict]]:
     for optimizer in optimizers:
-        for moments in moments_of([optimizer], SECOND_MOMENTS):
-            moments.add_(moments.mean(), alpha=_prior_after(steps, optimizer))
-    totals = add_up(totals_of(optimizers, parameters))
-    own = np.array(levels_of(totals))
-    changes = np.zeros(len(own))
-    if len(levels) == len(own):
-        changes += levels - own
-    elif len(levels) == 1 and (is_known := totals[0] > 0).any():  # older evidence has their mean
-        changes += levels[0] - own[is_known].mean()
-    factors = np.exp(changes.clip(-_MOST_CHANGE, _MOST_CHANGE)).tolist()
-    for index, moments in _by_level(optimizers, parameters):
-        moments.mul_(factors[index])
-    for state in _states(optimizers):
-        if "step" in state:
-            state["step"] += min(steps, _MOST_STEPS) - state["step"]
+        for group in optimizer.param_groups:
+            for parameter in group["params"]:
+                if isinstance(state := optimizer.state.get(parameter), dict):
+                    yield optimizer, group, parameter, state
+
+
+def estimate(optimizers: list, parameters: Sequence[torch.Tensor], add_up: AddUp) -> bool:
+    """Spreads the second moments of a first step over each tensor. Returns whether any is positive.
+
+    It is a collective of the ranks that divide the model, and does not depend on that division.
+    """
+    ends = np.cumsum([3 + sum(_sides(parameter)) for parameter in parameters])
+    starts = dict(zip(map(id, parameters), [0, *ends], strict=False))
+    table = np.zeros(1 + ends[-1], np.float32)
+    found: list[tuple[_Factored | _Mean, slice]] = []
+    for optimizer, group, parameter, state in _groups_with_states(optimizers):
+        if (start := starts.get(id(parameter))) is None:
+            continue
+        if _is_plain_adam(state) and is_like_adam(group):
+            place = slice(start, start + 1 + sum(_sides(parameter)))
+            found.append((_Factored(state, float(group["betas"][1]), table[place]), place))
+            continue
+        # Adafactor has two arrays for a matrix.
+        for first, moments in zip((start, start + 2), moments_in(optimizer, state), strict=False):
+            place = slice(first, first + 2)
+            found.append((_Mean(moments, dtensors.local(parameter).numel(), table[place]), place))
+    table[-1] = any(table[place][1:].any() for _, place in found)
+    table = add_up(table)
+    for estimated, place in found:
+        estimated.add(table[place])
+    return bool(table[-1])

@@ -16,15 +16,14 @@ from papilio._diloco.model.second_moments import second_moments
 
 def _is_fresh(optimizer: torch.optim.Optimizer) -> bool:
     if isinstance(optimizer, torch.optim.Adagrad):  # its constructor creates the state
-        return steps_of([optimizer]) == 0
+        return steps_of(optimizer) == 0
     return not optimizer.state
 
 
 class SecondMomentPrior:
-    def __init__(self, optimizers: list, has_trained: Callable[[], bool]) -> None:
-        """``has_trained()`` must be equal on all ranks that share their gradients."""
-        self.is_suspended = False  # trials use a plain optimizer
-        self._has_trained = has_trained
+    def __init__(self, optimizers: list, is_needed: Callable[[], bool]) -> None:
+        """``is_needed()`` must be equal on all ranks that share their gradients."""
+        self._is_needed = is_needed
         self._fresh: set[torch.optim.Optimizer] = set()  # until their first step has ended
         before = torch.compiler.disable(self._before_step)
         after = torch.compiler.disable(self._after_step)
@@ -36,9 +35,9 @@ class SecondMomentPrior:
             self._hooks.pop().remove()
 
     def _before_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        if self.is_suspended:
+        if not self._is_needed():
             self._fresh.clear()
-        elif _is_fresh(optimizer) and self._has_trained():
+        elif _is_fresh(optimizer):
             self._fresh.add(optimizer)
 
     def _after_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:

@@ -1,18 +1,26 @@
 """Makes a miner's steps depend only on what its validators know, so that they can replay them."""
 
-import math
+import contextlib
+from collections.abc import Iterator
 from typing import Any
 
 import torch
 
+from papilio._diloco.model import moments, randomness
 from papilio._diloco.model.parking import Parking, restored
 from papilio._diloco.model.replica import OuterReplica
 from papilio._state.snapshot import unpack
 
 _SCHEDULED = ("lr", "momentum", "betas", "weight_decay")
 _FIRST_RATE = 0.1  # of the full learning rate, where a warm-up begins at 0
+_FIRST_STEP = 0.1  # of the rate; a new Adam would move all weights equally far
 
 Rates = list[list[tuple[str, list[float]]]]  # the scheduled values of each parameter group
+
+
+def most_momentum(every: int) -> float:
+    """Adam's momentum ends with each update, so it may delay a gradient by a ninth of a round."""
+    return max(0.5, 1 - 9 / every)
 
 
 def _groups(optimizers: list) -> list[dict]:
@@ -26,12 +34,6 @@ def _counters(group: dict) -> dict:
         for key, value in group.items()
         if isinstance(value, int | float | torch.Tensor) and key not in (*_SCHEDULED, "initial_lr")
     }
-
-
-def decay_per_step(rates: Rates) -> float:
-    """The largest share of a weight that decoupled weight decay removes in a step."""
-    factors = ([*group.get("lr", ()), *group.get("weight_decay", ())] for group in map(dict, rates))
-    return max((math.prod(pair) for pair in factors if len(pair) == 2), default=0.0)
 
 
 class OptimizerStates:
@@ -74,20 +76,54 @@ def _like(own: Any, numbers: list[float]) -> Any:
 
 
 class Repeatable:
-    """Controls the optimizers of a miner, and those of a validator during a replay.
+    """Controls the steps of a miner, and those of a validator during a replay.
 
     Create it before the first step and before the job resumes.
     """
 
-    def __init__(self, replica: OuterReplica, audited: bool) -> None:
+    def __init__(self, replica: OuterReplica, audited: bool, every: int) -> None:
         self._replica = replica
+        self._most_momentum = most_momentum(every)
         self._initial = OptimizerStates(replica.optimizers if audited else [], Parking())
         self._held: Rates = []
         self._replaced: list[tuple[dict, str, Any]] = []  # during an optimizer step
         self._hooks: list = []
+        self._is_first_step = False  # of an update
+        self._dropouts: list[tuple[dict, str]] = []
 
-    def reset_optimizers(self) -> None:
-        self._initial.restore(keeps_setup=True)
+    @property
+    def is_active(self) -> bool:
+        return bool(self._held) and not self._replica.settled
+
+    def begin_loop(self) -> None:
+        self._dropouts = randomness.dropouts_of(self._replica.model)
+
+    @contextlib.contextmanager
+    def without_dropout(self) -> Iterator[None]:
+        rates = [attributes[name] for attributes, name in self._dropouts]
+        for attributes, name in self._dropouts:
+            attributes[name] = 0.0
+        try:
+            yield
+        finally:
+            for (attributes, name), rate in zip(self._dropouts, rates, strict=True):
+                attributes[name] = rate
+
+    def begin_update(self) -> None:
+        """The optimizers forget all earlier steps."""
+        if not moments.clear_adam(self._replica.optimizers):
+            self._initial.restore(keeps_setup=True)
+            self._replica.weights.own.update_masters()
+        self._is_first_step = True
+
+    def end_step(self, add_up: moments.AddUp) -> None:
+        """A collective of the ranks that divide the model."""
+        if self._is_first_step:
+            optimizers = self._replica.optimizers
+            has_moments = moments.estimate(optimizers, self._replica.weights.parameters, add_up)
+            # A GradScaler may have skipped the step.
+            is_adam = any(map(moments.is_like_adam, _groups(optimizers)))
+            self._is_first_step = is_adam and not has_moments
 
     def rates_of_round(self) -> Rates:
         """Returns the validators' rates as of the latest round."""
@@ -97,6 +133,11 @@ class Repeatable:
         if not (replica.totals.rounds or any(group.get("lr") for group in groups)):
             for group, own in zip(groups, _groups(replica.optimizers), strict=False):
                 group["lr"] = _FIRST_RATE * (own.get("initial_lr") or 0)
+        kinds = (type(one) for one in replica.optimizers for _ in one.param_groups)
+        for group, kind in zip(groups, kinds, strict=False):
+            if kind in moments.ADAMS:
+                first, second = _numbers(group["betas"])
+                group["betas"] = (min(first, self._most_momentum), second)
         return [[(key, _numbers(value)) for key, value in group.items()] for group in groups]
 
     def hold_rates(self, rates: Rates) -> None:
@@ -117,6 +158,8 @@ class Repeatable:
         for group, rates in zip(_groups(self._replica.optimizers), self._held, strict=False):
             for key, numbers in rates:
                 if numbers and group.get(key) is not None:
+                    if key == "lr" and self._is_first_step and moments.is_like_adam(group):
+                        numbers = [_FIRST_STEP * numbers[0]]
                     self._replaced.append((group, key, group[key]))
                     group[key] = _like(group[key], numbers)
 

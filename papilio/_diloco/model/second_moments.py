@@ -5,17 +5,16 @@ from typing import Any, Protocol
 
 import torch
 
-from papilio._diloco.model.moments import SECOND_MOMENTS
 from papilio._state import dtensors
 
 _OF_ADAFACTOR = ("row_var", "col_var", "variance", "exp_avg_sq_row", "exp_avg_sq_col")
-_KEYS = (*SECOND_MOMENTS, *_OF_ADAFACTOR, "sum", "exp_inf")  # the last two: Adagrad and Adamax
+_KEYS = ("exp_avg_sq", "square_avg", *_OF_ADAFACTOR, "sum", "exp_inf")  # also Adagrad and Adamax
 _BLOCKS_AT_ONCE = 1 << 14  # users of 8-bit state have no room for a decoded copy
 
 
 class Moments(Protocol):
     def mean(self) -> torch.Tensor: ...
-    def add(self, amount: torch.Tensor) -> None: ...
+    def add(self, amount: torch.Tensor | float) -> None: ...
 
 
 class _Plain:
@@ -32,7 +31,7 @@ class _Plain:
     def mean(self) -> torch.Tensor:
         return self._values().mean()
 
-    def add(self, amount: torch.Tensor) -> None:
+    def add(self, amount: torch.Tensor | float) -> None:
         values = self._values().add_(amount)
         self._tensor.copy_(values.sqrt_() if self._are_roots else values)
 
@@ -58,7 +57,7 @@ class _Blockwise:
     def mean(self) -> torch.Tensor:
         return torch.stack([values.sum() for *_, values in self._pieces()]).sum() / len(self._codes)
 
-    def add(self, amount: torch.Tensor) -> None:
+    def add(self, amount: torch.Tensor | float) -> None:
         bounds = (self._table[1:] + self._table[:-1]) / 2
         for codes, scales, values in self._pieces():
             scales.copy_(values.add_(amount).amax(1))
@@ -66,8 +65,9 @@ class _Blockwise:
             codes.copy_(torch.bucketize(shares, bounds))
 
 
-def _of_state(state: dict[str, Any], number: int) -> Iterator[Moments]:
-    """bitsandbytes has the second moments in its state with that ``number``."""
+def moments_in(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> Iterator[Moments]:
+    """Takes the state of one parameter. bitsandbytes numbers its entries."""
+    number = 1 if getattr(optimizer, "optimizer_name", "") in ("rmsprop", "adagrad") else 2
     for key in (*_KEYS, f"state{number}"):
         local: Any = dtensors.local(state[key]) if torch.is_tensor(state.get(key)) else None
         if local is None or not local.numel():
@@ -85,6 +85,5 @@ def _of_state(state: dict[str, Any], number: int) -> Iterator[Moments]:
 
 def second_moments(optimizer: torch.optim.Optimizer) -> list[Moments]:
     """Returns this rank's parts. SGD, Lion and Muon have none."""
-    number = 1 if getattr(optimizer, "optimizer_name", "") in ("rmsprop", "adagrad") else 2
     states = (state for state in optimizer.state.values() if isinstance(state, dict))
-    return [moments for state in states for moments in _of_state(state, number)]
+    return [moments for state in states for moments in moments_in(optimizer, state)]

@@ -111,7 +111,8 @@ class DiLoCoLoops:
                 self._dealer = open_dealer(
                     order, self._training, self._member.handoff, ahead, self._same
                 )
-                self._training.step_items = self._training.declared_step(order)
+                if self._job.settings.audit:
+                    self._training.repeatable.begin_loop()
             self._member.start(self._loop.place)
             self._job.hangs.on_step()
 
@@ -206,7 +207,6 @@ class DiLoCoLoops:
     def _count_step(self) -> None:
         if not self._replica.settled:
             self._member.count(self._dealt if self._dealer else self._samples, self._items)
-        self._training.step_items = max(self._training.step_items, self._items)
         self._dealt = self._items = 0
 
     def on_step(self) -> None:
@@ -364,7 +364,6 @@ class DiLoCoLoops:
                     raise _Stopped
                 if has_data:
                     counts = not self._member.handoff.miner.in_trial
-                    self._training.prior.is_suspended = not counts
                     yield from self._lend_batches(dealer, order, counts)
                     if self._loop.attempted:
                         self._end_step()
@@ -373,7 +372,6 @@ class DiLoCoLoops:
         finally:
             self._dealer = None
             self._dealt = self._items = 0
-            self._training.prior.is_suspended = False
 
     def _stops(self, has_data: bool) -> bool:
         """A step that the script accumulates by itself ends first."""
@@ -401,6 +399,7 @@ class DiLoCoLoops:
         self, dealer: UnitDealer | ShardDealer, order: Order, counts: bool
     ) -> Iterator[Any]:
         self._enter_body()
+        first_step, repeatable = self._training.first_step, self._training.repeatable
         for number, (batch, samples) in enumerate(dealer.batches(), 1):
             self._training.is_updating = False
             if self._same:
@@ -409,8 +408,18 @@ class DiLoCoLoops:
             self._dealt += self._of_batch
             self._items += samples if order.items_are_samples else samples > 0
             ends_step = number % order.accumulate == 0
-            with without_steps(self._replica) if self._is_audited else contextlib.nullcontext():
+            with contextlib.ExitStack() as stack:
+                if self._is_audited:
+                    stack.enter_context(without_steps(self._replica))
+                if self._is_audited or first_step.omits_dropout:
+                    stack.enter_context(repeatable.without_dropout())
+                first_step.before_batch()
                 yield from self._loop.lend(batch, samples > 0, dealer.put_back, counts, ends_step)
+            if first_step.is_pending and ends_step:
+                first_step.end(order.accumulate, self._loop.attempted)
+                self._member.role.on_first_step(order)
+            if self._is_audited and self._loop.attempted:
+                repeatable.end_step(self._member.host.add_up)
             self._forget_skipped_batch()
             # A GradScaler has skipped the step. A replay must not join its batches to the next.
             if self._training.is_updating and self._job.settings.audit:

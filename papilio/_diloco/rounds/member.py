@@ -88,10 +88,9 @@ class Member:
         self._job.group.reserve_for(None)
 
     def exit(self, outcome: Outcome) -> None:
-        """Lets the job's last validators save after Ctrl-C, and pay if the job will not resume."""
+        """Lets the job's last validators complete the ledger, and save after Ctrl-C."""
         job = self._job
         has_begun = job.local_steps or self._thread
-        has_ended = outcome == Outcome.ENDED
         if outcome == Outcome.INTERRUPTED:
             self.handoff.unlock()
         if job.group.is_shut_down or not (job.membership.joined and has_begun):
@@ -111,8 +110,8 @@ class Member:
             return
         job.group.reserve_for(None)
         resumes = outcome == Outcome.INTERRUPTED and job.checkpoints is not None
-        if not resumes or any(job.group.gather(has_ended).validators.values()):
-            self.role.miners.pay_rest()
+        if not resumes:
+            self.role.miners.explain_rest()
         if job.accounts:
             job.accounts.close_window(last=True)
         if resumes and job.checkpoints and job.checkpoints.outdated:
@@ -232,6 +231,8 @@ class Member:
         rounds, statistics = handoff.take_results()
         replica.between_steps()
         replica.gather_buffers()
+        offers = not (handoff.outcome or anybody.blocked) and (anybody.asked or anybody.due)
+        merges = offers or anybody.rejected or self.role.may_merge(anybody.blocked)
         if anybody.rejected:
             replica.weights.reset(trains=True)
             replica.clear_damage()
@@ -239,13 +240,14 @@ class Member:
             handoff.miner.on_reset(begins_trial=anybody.trial)
         elif rounds and not (self._overlap or anybody.trained):
             replica.weights.reset(trains=True)  # a correction would leave rounding errors
-        else:
+        elif merges:
             replica.weights.merge()
         if statistics:
             replica.load_statistics(statistics)
         self._follow()
-        self.role.on_merged(bool(rounds), anybody.rejected)
-        if not (handoff.outcome or anybody.blocked) and (anybody.asked or anybody.due):
+        if merges:
+            self.role.on_merged(anybody.rejected)
+        if offers:
             self._offer(due=anybody.due or not self._overlap)
         return rounds, handoff.outcome
 

@@ -50,8 +50,8 @@ class Miners:
     def settle(self, place: str) -> None:
         """A collective. They have ended."""
 
-    def pay_rest(self) -> None:
-        """Pays for the work that will have no audit. All validators call it alike."""
+    def explain_rest(self) -> None:
+        """Logs the work that has had no audit when the loop ends."""
 
     def before_finish(self) -> None:
         """A loop has ended."""

@@ -10,6 +10,7 @@ from papilio._diloco.rounds.handoff import Handoff
 from papilio._diloco.rounds.miners import Miners
 from papilio._diloco.rounds.rounds import Rounds
 from papilio._diloco.rounds.training import DiLoCoTraining
+from papilio._job.data.order import Order
 from papilio._job.job import Role
 
 _HISTORY = 8  # rounds for papilio top
@@ -39,7 +40,15 @@ class MemberRole(Role, abc.ABC):
     def on_step(self, items: int) -> None:
         """The handoff has counted a step with so many items of the dealt data."""
 
-    def on_merged(self, has_results: bool, was_reset: bool) -> None:
+    def on_first_step(self, order: Order) -> None:
+        """A job with audits has seen which random numbers the script draws."""
+
+    def may_merge(self, is_blocked: bool) -> bool:
+        """Whether the parameters take new results before the next offer. ``is_blocked`` says that
+        a rank of the host lacks the result of its last offer."""
+        return True
+
+    def on_merged(self, was_reset: bool) -> None:
         """The parameters have just changed."""
 
     def offer(self, handoff: Handoff, due: bool) -> None:

@@ -14,6 +14,7 @@ from papilio._diloco.model.ties import TieWatch
 from papilio._diloco.records import Rule
 from papilio._diloco.rounds.catch_up import CatchUp
 from papilio._diloco.rounds.deadly_data import DeadlyData
+from papilio._diloco.rounds.first_step import FirstStep
 from papilio._diloco.rounds.means import Means
 from papilio._diloco.rounds.miners import OTHERS
 from papilio._diloco.rules import outer_rules
@@ -61,10 +62,9 @@ class DiLoCoTraining:
         # A miner with audits sets the next two.
         self.on_gradients: Callable[[Any], None] = lambda optimizer: None
         self.fit_batches: Callable[[Order], None] = lambda order: None
+        self.first_step = FirstStep(job, replica)
         self.is_updating = False  # from the last optimizer's attempt until its step has ended
-        self.is_replaying = False
         self.validator_ranks = 1  # of the largest validator
-        self.step_items = 1  # of this rank's largest step with the current loader
         self.patience: float = job.group.option("patience")
         # A slow member delays nobody's steps, so only the longest limit applies.
         self.busy_limit = job.membership.patient_limit = (
@@ -72,7 +72,7 @@ class DiLoCoTraining:
         )
         job.warmed_up = True
         replica.open(rule.momentum)
-        self.repeatable = Repeatable(replica, bool(job.settings.audit))
+        self.repeatable = Repeatable(replica, bool(job.settings.audit), rule.every)
         replica.runtime["judge"] = self.judge
         self.deadly_data = DeadlyData(job, replica.shares, replica.totals)
         self.shared_batches = SharedBatches()
@@ -99,13 +99,12 @@ class DiLoCoTraining:
         self.prior = SecondMomentPrior(replica.optimizers, self._needs_prior)
 
     def _needs_prior(self) -> bool:
-        """A miner and its replay must decide alike, and so must all ranks of a member."""
-        is_audited = self.is_replaying or (self.job.settings.audit and self.job.is_miner)
-        return bool(is_audited or self.replica.samples)
+        """All ranks of a member must decide alike. Audited updates have their own estimate."""
+        return bool(self.replica.samples) and not self.repeatable.is_active
 
     @staticmethod
     def declared_step(order: Order) -> int:
-        """The items of one step on this rank, unless the script accumulates by itself."""
+        """The items of one step on this rank."""
         unit = order.source.unit if order.reader is None else order.reader.shards.unit
         return unit * order.accumulate
 
@@ -184,6 +183,7 @@ class DiLoCoTraining:
             self.before_update()
             if self._ties and optimizer is self.replica.optimizers[0]:
                 self._ties.before_update()
+        self.first_step.before_update()
         is_last = optimizer is self.replica.optimizers[-1]
         self.loop.on_update(is_last)
         self.is_updating |= is_last

@@ -307,9 +307,17 @@ class Miner(MemberRole):
     def is_due(self, handoff: Handoff) -> bool:
         return bool(self._outbox and self._outbox.is_due)
 
-    def on_merged(self, has_results: bool, was_reset: bool) -> None:
+    def on_first_step(self, order: Order) -> None:
+        if self._host.any(self._training.first_step.draws.on_cpu):
+            with self._reporting_refusal():
+                replayable.require_exact_batches(self._training, order)
+
+    def may_merge(self, is_blocked: bool) -> bool:
+        return self._outbox is None or self._outbox.may_merge(is_blocked)
+
+    def on_merged(self, was_reset: bool) -> None:
         if self._outbox:
-            self._outbox.on_merged(has_results, was_reset)
+            self._outbox.on_merged(was_reset)
 
     def offer(self, handoff: Handoff, due: bool) -> None:
         assert self._outbox is not None

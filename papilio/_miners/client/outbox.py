@@ -47,7 +47,7 @@ class Outbox:
             unit = training.validator_step(order)
             self._step_size = max(1, step * ranks / unit / training.validator_ranks)
             self._stride_steps = max(1, handoff.data.stride * self._shares.size // step)
-            self._journal = Journal(training, handoff, order, self._step_size)
+            self._journal = Journal(training, handoff, order)
             training.on_gradients = self._journal.on_gradients
         self._has_merged(self._replica.totals.rounds)
         self._shares.held, self._shares.free = {}, [(0, ENDLESS)]
@@ -57,6 +57,7 @@ class Outbox:
         """The next update begins with these weights, and keeps the rates of their round."""
         self._merges = [(0, round)]
         self._carries = carries
+        self._is_young = workload.is_young(round, self._position.step)
         self._repeatable.hold_rates(self._repeatable.rates_of_round() if self._journal else [])
 
     @property
@@ -70,7 +71,8 @@ class Outbox:
         """Whether further steps would make the update too large for an audit."""
         most = max(self._news.most_steps, workload.most_steps(self._news.every)) / self._step_size
         steps = self._handoff.steps
-        return bool(self._journal) and steps >= LEAST_STEPS and steps + self._stride_steps > most
+        is_last = self._is_young or steps + self._stride_steps > most
+        return bool(self._journal) and steps >= LEAST_STEPS and is_last
 
     def _taken(self) -> spans.Spans:
         return spans.split(self._shares.held.get(self._rank, []), self._handoff.data.used)[0]
@@ -168,17 +170,22 @@ class Outbox:
         enough |= self._is_full
         return enough and bool(handoff.steps) and not (handoff.miner.blocked or handoff.waits)
 
-    def on_merged(self, has_results: bool, was_reset: bool) -> None:
+    def may_merge(self, is_blocked: bool) -> bool:
+        """An audited update takes one result, which must contain the previous update."""
+        is_free = self._journal is None or not self._handoff.steps
+        return is_free or (len(self._merges) == 1 and not is_blocked)
+
+    def on_merged(self, was_reset: bool) -> None:
         steps, round = self._handoff.steps, self._replica.totals.rounds
         if was_reset and self._handoff.miner.in_trial and self.follower.has_tried:
             self.follower.repeat_trial()
             self._own_places = {}
         if was_reset and self._journal:
-            self._repeatable.reset_optimizers()
             self._journal.begin()
-        if was_reset or (has_results and not steps):
+        is_new = round > self._merges[-1][1]
+        if was_reset or (is_new and not steps):
             self._has_merged(round)
-        elif has_results:
+        elif is_new:
             self._merges.append((steps, round))
         self._steps = 0 if was_reset else self._steps
         self.update()
@@ -203,9 +210,10 @@ class Outbox:
         self._shares.held[self._rank] = kept
         handoff.data.use(spans.length(kept) - handoff.data.used)
         self._was_full = self._is_full
-        mode = self._replica.model.training
         recipe, sketches = self._journal.finish(host) if self._journal else (Recipe(), b"")
-        recipe = recipe._replace(merges=self._merges, carries=self._carries, training=mode)
+        # A merge after the last step only concerns the next update.
+        merges = [merge for merge in self._merges if merge[0] < max(handoff.steps, 1)]
+        recipe = recipe._replace(merges=merges, carries=self._carries)
         if index == 0:
             parts = [messages.read(Part, json.loads(row)) for row in rows]
             steps = 0 if any(map(self._is_cut_short, parts)) else handoff.steps

@@ -13,7 +13,7 @@ from papilio._miners.replay.spool import Spool, Stored
 from papilio._miners.rules import messages
 from papilio._miners.rules.audits import Segment
 
-FORMAT = 4
+FORMAT = 5
 _INDEX = "segments.json"
 
 
@@ -38,7 +38,7 @@ class Context(NamedTuple):
 
 
 def save(spool: Spool, segments: list[Segment], context: Context) -> None:
-    """After an error, a restart pays the missing work at the miners' records."""
+    """After an error, the work without evidence stays pending."""
 
     def encode(value: Any) -> Any:
         return [value.name, value.checksum] if isinstance(value, Stored) else vars(value)
@@ -51,9 +51,9 @@ def save(spool: Spool, segments: list[Segment], context: Context) -> None:
         os.replace(spool.folder / f"{_INDEX}.new", spool.folder / _INDEX)
 
 
-def _recipe_of_format_1(task: list, unit: int) -> list:
+def _items_of_format_1(task: list, unit: int) -> list[list[int]]:
     """That format has no sizes of the steps, which were equal except for the last one."""
-    _, _, steps, units, shards, (*first_fields, batch, accumulate), *_ = task
+    _, _, steps, units, shards, (*_, batch, accumulate), *_ = task
     totals = [
         unit * sum(stop - start for start, stop in spans)
         + sum(stop - start for _, start, stop, _ in ranges)
@@ -64,8 +64,7 @@ def _recipe_of_format_1(task: list, unit: int) -> list:
     if step * steps > 2 * max(totals):  # the items are whole batches
         step = max(1, round(max(totals) / steps))
     starts = range(0, max(totals), step)
-    items = [[min(step, max(total - start, 0)) for start in starts] for total in totals]
-    return [*first_fields, batch, items, [-1, 0.0], 0]
+    return [[min(step, max(total - start, 0)) for start in starts] for total in totals]
 
 
 def load(spool: Spool, context: Context) -> list[Segment]:
@@ -81,16 +80,15 @@ def load(spool: Spool, context: Context) -> list[Segment]:
 
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
         index = json.loads((spool.folder / _INDEX).read_bytes())
-        if index["format"] not in (1, 2, 3, FORMAT) or index["fingerprint"] != context.fingerprint:
+        if not 1 <= index["format"] <= FORMAT or index["fingerprint"] != context.fingerprint:
             return []
         segments = [Segment(**fields) for fields in index["segments"]]
         for segment in segments:
             task, samples, update, *lists = segment.evidence
-            if index["format"] == 1:
-                task[5] = _recipe_of_format_1(task, context.unit)
-            if index["format"] < 4:  # it has one level for all tensors
-                history = task[5][5]
-                history[1] = [history[1]]
+            if index["format"] < 5:  # the miner has also described its optimizer and its device
+                merges, carries, _, batch, items, *_ = task[5]
+                items = _items_of_format_1(task, context.unit) if index["format"] == 1 else items
+                task = [*task[:5], [merges, carries, batch, items], *task[6:], True]
             files = ([file_of(*entry) for entry in entries] for entries in lists)
             segment.evidence = Evidence(
                 messages.read(Task, task), samples, file_of(*update), *files

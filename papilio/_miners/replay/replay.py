@@ -8,7 +8,6 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from papilio._diloco.model import moments, repeatable
 from papilio._diloco.model.coding import Coding
 from papilio._diloco.model.repeatable import Rates
 from papilio._diloco.model.saved_state import SavedState
@@ -22,9 +21,6 @@ from papilio._miners.replay.stored_weights import Term
 from papilio._miners.rules.recipe import Recipe
 from papilio._state import dtensors, rng
 from papilio._state.parts import parameters_of
-
-_MOST_PLACEHOLDERS = 1024  # that complete a short step of a script with its own accumulation
-_NUDGE = 1 + 2**-10  # a factor for the weights, which changes the rounding errors of a run
 
 Batches = Generator[tuple[Any, float], None, Any]
 Data = UnitData | ShardData
@@ -43,16 +39,15 @@ class Task(NamedTuple):
     previous: list[spool.Address]  # at most one
     rates: Rates = []  # noqa: RUF012 - the validators' own, of the round in which the update began
     reach: float = 0.0  # the largest norm that the progress of a round can plausibly have
+    is_old: bool = False  # its evidence has a format before 5
 
 
 class Result(NamedTuple):
     """Of one run."""
 
     sketches: np.ndarray
-    update: np.ndarray  # at the replay's positions, like the next one
-    decay: np.ndarray  # the most that weight decay has contributed
+    update: np.ndarray  # at the replay's positions
     items: int  # that this rank has found in the data
-    is_random: bool  # the script has drawn numbers on the model's device
 
 
 class Interrupted(Exception):
@@ -97,7 +92,6 @@ class _Steps:
     def hooked(self, training: DiLoCoTraining, rates: Rates) -> Iterator[None]:
         before = (training.skips, training.gradients.on_backward_end)
         training.skips = self.skips
-        training.is_replaying = True
         training.repeatable.hold_rates(rates)
         # The script should clip the sum, as the miner has. With several ranks or optimizers, the
         # gradients at the end of a backward pass need not be those of the step.
@@ -107,7 +101,6 @@ class _Steps:
             yield
         finally:
             training.skips, training.gradients.on_backward_end = before
-            training.is_replaying = False
             training.repeatable.hold_rates([])
 
     def _on_backward_end(self) -> None:
@@ -147,103 +140,43 @@ class Replay:
             if norm <= self._task.reach or norm <= weights.norm():
                 yield previous
 
-    def _warm_up(self, spare: Data) -> Batches:
-        """A new optimizer first learns its moments."""
-        steps = moments.steps_of(self._replica.optimizers)
-        if self._host.any(0 <= steps < len(spare.sizes) / 2):
-            yield from self._train(spare)
-
-    def of_miner(self, data: Data, spare: Data) -> Batches:
+    def run(self, data: Data) -> Batches:
         """Returns a ``Result``."""
-        task = self._task
-        self._training.prior.is_suspended = task.trial
-        if task.trial or task.recipe.history[0] == 0:
-            self._training.repeatable.reset_optimizers()
-        else:
-            yield from self._warm_up(spare)
-            parameters = self._replica.weights.parameters
-            optimizers = self._replica.optimizers
-            moments.imitate(optimizers, parameters, task.recipe.history, self._host.add_up)
-        previous = [] if task.trial else list(self._bounded_previous())
-        merges = zip(task.recipe.merges, task.starts, strict=False)
-        later = [(step, address) for (step, _), address in merges][1:]
-        return (yield from self._train(data, previous, later))
-
-    def of_validator(self, data: Data, spare: Data) -> Batches:
-        """Returns the results of three runs on this validator's own data: one like a replay, one
-        with a miner's momentum, and one that also has the random numbers of another device."""
-
-        def run(momentum: float, factor: float = 1.0, salt: int = 0) -> Batches:
-            assert self.own is not None
-            self.own.restore()  # moments from the same batches would lower the agreement
-            if not self._task.trial:
-                yield from self._warm_up(spare)
-            moments.scale_momentum(self._replica.optimizers, momentum)
-            return (yield from self._train(data, factor=factor, salt=salt))
-
-        self._training.prior.is_suspended = False
-        kept = moments.kept_momentum(moments.YOUNG_STEPS)
-        replayed = yield from run(0)
-        like = unlike = yield from run(kept, _NUDGE)
-        if self._host.any(replayed.is_random):
-            unlike = yield from run(kept, _NUDGE, 1 + self._task.seed)
-        return replayed, like, unlike
-
-    def _train(
-        self,
-        data: Data,
-        previous: list[Term] | None = None,
-        later: list[tuple[int, spool.Address]] | None = None,
-        factor: float = 1.0,
-        salt: int = 0,
-    ) -> Batches:
-        """Begins at the task's first weights, and merges the ``later`` ones at their steps."""
-        replica = self._replica
-        weights = self._of_weights
-        if self._task.recipe.training and not replica.model.training:
-            replica.model.train()
-        start = [Term(weights, self._task.starts[0], factor), *(previous or [])]
+        task, replica, repeatable = self._task, self._replica, self._training.repeatable
+        start = [Term(self._of_weights, task.starts[0])]
+        start += [] if task.trial else self._bounded_previous()
+        later = list(zip(task.recipe.merges, task.starts, strict=False))[1:]
+        repeatable.begin_update()
         stored_weights.write(replica, start, adds=False)
         origin = stored_weights.parameters_at(replica, self.positions)
-        decay = -repeatable.decay_per_step(self._task.rates) * len(data.sizes) * origin
-        device = replica.weights.parameters[0].device
         sketches = Sketches(replica.weights.parameters)
         steps = _Steps(replica.optimizers, sketches)
         items = 0
-        is_random = False
-        with steps.hooked(self._training, self._task.rates):
+        with steps.hooked(self._training, task.rates):
             for batch in data.batches():
                 steps.completes |= batch.ends_step
                 steps.is_between = False
                 steps.expected = batch.joins
                 items += batch.items
                 rng.seed_global(batch.seed)
-                if salt:
-                    rng.generator_of(device).manual_seed(rng.derive(batch.seed, salt))
-                seeded = rng.generator_of(device).get_state()
                 began = time.monotonic()
-                with without_steps(self._replica):
+                with without_steps(replica), repeatable.without_dropout():
                     yield batch.data, batch.weight
                 self.seconds += time.monotonic() - began
-                is_random |= not torch.equal(seeded, rng.generator_of(device).get_state())
-                if batch.ends_step:
-                    yield from self._complete_step(steps, data)
                 steps.count += batch.ends_step
-                if steps.is_between:
-                    self._on_step()
-                while steps.is_between and later and later[0][0] <= steps.count:
+                if not steps.is_between:
+                    continue
+                if batch.ends_step:
+                    repeatable.end_step(self._host.add_up)
+                self._on_step()
+                while later and later[0][0][0] <= steps.count:
                     before = stored_weights.parameters_at(replica, self.positions)
                     undone = [term._replace(factor=-term.factor) for term in start]
-                    start = [Term(weights, later.pop(0)[1])]
+                    start = [Term(self._of_weights, later.pop(0)[1])]
                     stored_weights.write(replica, [*start, *undone], adds=True)
                     origin += stored_weights.parameters_at(replica, self.positions) - before
+        for optimizer in () if steps.is_between else replica.optimizers:
+            optimizer.zero_grad()  # the script has left out the last step
         found = sketches.take(len(data.sizes), self._host.add_up)
         update = stored_weights.parameters_at(replica, self.positions) - origin
-        return Result(found, update, decay, items, is_random)
-
-    def _complete_step(self, steps: _Steps, data: Data) -> Batches:
-        for _ in range(_MOST_PLACEHOLDERS):
-            if steps.is_between:
-                break
-            with without_steps(self._replica):
-                yield data.placeholder(), 0.0
+        return Result(found, update, items)

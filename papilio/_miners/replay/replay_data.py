@@ -1,7 +1,6 @@
 """The batches of a replay: the miner's samples in its steps, in batches that fit this validator."""
 
 import itertools
-import random
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -9,11 +8,9 @@ from papilio._diloco.rounds.dealer import step_seed
 from papilio._diloco.rules import spans
 from papilio._job.data.data import Indexed
 from papilio._job.data.order import Order
-from papilio._job.data.shard_rules import ENDLESS, Place
+from papilio._job.data.shard_rules import Place
 from papilio._miners.rules.recipe import Recipe
-from papilio._miners.rules.workload import LARGEST_STEP, MOST_PIECES
-
-_MOST_OWN_STEPS = 32  # of a validator's runs on its own data
+from papilio._miners.rules.workload import LARGEST_STEP, is_exact
 
 
 class Batch(NamedTuple):
@@ -32,25 +29,12 @@ class Layout(NamedTuple):
     ranks: int
     accumulate: int
     every: int
-    step: int  # items on each rank; a script may accumulate more than it declares
+    step: int  # items on each rank
     least: int = 1  # samples of a batch that the model accepts
-
-    @property
-    def own_steps(self) -> int:
-        return min(max(self.every, 8), _MOST_OWN_STEPS)
 
 
 def _ceil(a: int, b: int) -> int:
     return -(-a // b)
-
-
-def _chunks(items: list[int], size: int) -> list[list[int]]:
-    return [items[start : start + size] for start in range(0, len(items), size)]
-
-
-def spare_units(layout: Layout, size: int) -> spans.Spans:
-    """Of a stream, which a validator keeps for its own runs."""
-    return [(0, _ceil(layout.own_steps * layout.step * layout.ranks, size))]
 
 
 class _Steps:
@@ -61,25 +45,26 @@ class _Steps:
         self._least = unit if drops_last else min(layout.least, unit)
         self._layout = layout
         self._unit = unit
-        self._undeclared = max(1, round(layout.step / unit / layout.accumulate))
-        self._batch = recipe.batch if recipe.batch > 0 else unit
-        self.is_exact = max(self._least, unit / MOST_PIECES) <= self._batch <= unit
+        self._batch = recipe.batch
+        self.is_exact = is_exact(self._batch, unit, self._least)
         steps = itertools.zip_longest(*recipe.items, fillvalue=0)
         self.counts = [[max(count, 0) for count in step] for step in steps]  # by step and rank
-        self.sizes = list(map(sum, self.counts))
+        self.sizes = recipe.sizes
 
-    def _piece(self, items: int) -> int:
-        """The size of the batches into which one rank's step is cut."""
-        if self.is_exact or self._batch > self._unit:
-            return min(self._batch, self._unit)
-        return _ceil(items, _ceil(items, self._unit)) if items else 1
+    def _pieces(self, items: list[int]) -> list[list[int]]:
+        """Cuts one rank's step into the miner's batches, or else into nearly equal ones."""
+        total = len(items)
+        if self.is_exact:
+            return [items[start : start + self._batch] for start in range(0, total, self._batch)]
+        count = _ceil(total, self._unit)
+        return [items[total * at // count : total * (at + 1) // count] for at in range(count)]
 
     def _shares(self, batches: int) -> Iterator[tuple[int, float, float, bool]]:
         """Yields this rank's indices among a step's batches, with the last fields of ``Batch``."""
         layout = self._layout
         of_script = layout.ranks * layout.accumulate
         count = of_script * _ceil(max(batches, 1), of_script)
-        joins = max(1, count / of_script / self._undeclared)
+        joins = count / of_script
         for index in range(layout.own, count, layout.ranks):
             weight = count / batches / joins if index < batches else 0.0
             yield index, weight, joins, index + layout.ranks >= count
@@ -98,14 +83,6 @@ class UnitData(_Steps):
         self._ranks = [[item for item in items if source.has(item, 1)] for items in units]
         self.claimed = sum(map(len, self._ranks))
 
-    @classmethod
-    def of_validator(cls, order: Order, size: int, layout: Layout, seed: int) -> "UnitData":
-        ((_, count),) = spare_units(layout, size)
-        drawn = order.source.drawn // size if isinstance(order.source, Indexed) else 0
-        first = random.Random(seed).randint(0, max(0, drawn - count))
-        recipe = Recipe(items=[[layout.step * layout.ranks] * layout.own_steps])
-        return cls(order, size, [[(first, first + count)]], recipe, layout)
-
     def has_false_end(self) -> bool:
         return False
 
@@ -122,7 +99,7 @@ class UnitData(_Steps):
         plan = []
         for counts in self.counts:
             parts = [list(itertools.islice(*pair)) for pair in zip(ranks, counts, strict=True)]
-            step = [batch for items in parts for batch in _chunks(items, self._piece(len(items)))]
+            step = [batch for items in parts for batch in self._pieces(items)]
             shares = self._shares(len(step))
             plan += [(step[index] if index < len(step) else [], rest) for index, *rest in shares]
         least = self._least
@@ -135,9 +112,6 @@ class UnitData(_Steps):
             data = next(loaded) if items else source.placeholder()
             seed = step_seed(self._order, *items[:1])
             yield Batch(data, len(items), seed, weight, joins, bool(ends_step))
-
-    def placeholder(self) -> Any:
-        return self._order.source.placeholder()
 
 
 _Loaded = tuple[Any, int, int]  # the first fields of a Batch
@@ -152,7 +126,7 @@ class ShardData(_Steps):
         self._order = order
         self._shards = shards = order.reader.shards
         self._parts = parts
-        self.placeholder = order.reader.placeholder
+        self._placeholder = order.reader.placeholder
         if not shards.is_batched:
             recipe = recipe._replace(batch=1)
         super().__init__(recipe, layout, shards.drops_last, shards.unit)
@@ -161,14 +135,6 @@ class ShardData(_Steps):
         # With drop_last, an honest miner leaves less than one of its batches of each shard.
         largest = min(max(recipe.batch, shards.unit), LARGEST_STEP * layout.step * layout.ranks)
         self._left = largest - 1 if shards.drops_last else 0
-
-    @classmethod
-    def of_validator(cls, order: Order, size: int, layout: Layout, seed: int) -> "ShardData":
-        assert order.reader is not None
-        count = order.reader.shards.count
-        chosen = random.Random(seed).sample(range(count), min(count, layout.own_steps))
-        recipe = Recipe(items=[[layout.step * layout.ranks] * layout.own_steps])
-        return cls(order, [[(shard, 0, ENDLESS) for shard in chosen]], recipe, layout)
 
     def has_false_end(self) -> bool:
         """Whether a shard goes on that the miner has reported as ended."""
@@ -199,5 +165,5 @@ class ShardData(_Steps):
                     if loaded[1] >= self._least:
                         step.append(loaded)
             for index, weight, joins, ends_step in self._shares(len(step)):
-                loaded = step[index] if index < len(step) else (self.placeholder(), 0, 0)
+                loaded = step[index] if index < len(step) else (self._placeholder(), 0, 0)
                 yield Batch(*loaded, weight, joins, ends_step)

@@ -1,39 +1,19 @@
 """Gives a miner batches that a validator can repeat, or refuses it, as it would never be paid."""
 
-import functools
 import itertools
 
 import torch
 from torch.nn.modules.batchnorm import _BatchNorm
-from torch.nn.modules.dropout import _DropoutNd
 
 from papilio._diloco.rounds.dealer import batch_size_of
 from papilio._diloco.rounds.training import DiLoCoTraining
-from papilio._job import machine
 from papilio._job.data import samples
 from papilio._job.data.data import Indexed
 from papilio._job.data.order import Order
 from papilio._job.data.shard_rules import Place
 from papilio._job.definition.definition_rules import Difference, Section
-from papilio._job.job import Job
 from papilio._miners.rules import workload
 from papilio._miners.rules.workload import Batching, Needs
-from papilio._state import rng
-
-
-@functools.cache
-def _generator_id(device: torch.device) -> int:
-    if device.type != "cpu":  # the kernel decides too, and depends on the script's precision
-        name = torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
-        return rng.derive(name, str(torch.__version__), machine.program())
-    generator = torch.Generator().manual_seed(0)
-    mask = torch.empty(4096).bernoulli_(0.9, generator=generator)
-    return rng.derive(mask.tolist(), torch.rand(64, generator=generator).tolist())
-
-
-def generator_id(job: Job) -> int:
-    """Returns a number that is equal on members whose dropout has the same masks."""
-    return _generator_id(job.replica.parameters()[0].device)
 
 
 def _loads_randomly(order: Order) -> bool:
@@ -60,13 +40,25 @@ def _needs_of(model: torch.nn.Module, order: Order, theirs: int) -> tuple[Needs,
         why = "the model has batch normalization"
     elif _loads_randomly(order):
         why = "the loader draws random numbers for each batch"
-    drops = any(isinstance(module, _DropoutNd) and module.p > 0 for module in model.modules())
-    is_whole = drops or bool(why)
+    is_whole = bool(why)
     if order.reader is not None:
         why = why or "its batches are too small for the shards of a stream"
     reader = order.reader
     drops_last = order.source.least > 1 if reader is None else reader.shards.drops_last
     return Needs(theirs if drops_last else min(least, theirs), is_whole, bool(why)), why
+
+
+def require_exact_batches(training: DiLoCoTraining, order: Order) -> None:
+    """For a script whose steps draw random numbers, which depend on the batches' shapes."""
+    own, theirs = batch_size_of(order), training.replica.totals.batch
+    if order.items_are_samples and own != theirs:
+        least = _needs_of(training.replica.model, order, theirs)[0].least
+        if not workload.is_exact(own, theirs, least):
+            training.job.definition.refuse(
+                [Difference(Section.BATCHES, "the samples of a batch", own, theirs)],
+                "The validators could not verify this miner's work, because the script draws "
+                f"random numbers for each batch. Use a batch size of {theirs}",
+            )
 
 
 def fit_batches(training: DiLoCoTraining, order: Order, ranks: int) -> None:

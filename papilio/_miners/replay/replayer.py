@@ -13,26 +13,24 @@ import torch
 from papilio._diloco.model.coding import Coding
 from papilio._diloco.model.repeatable import Rates
 from papilio._diloco.model.saved_state import SavedState
+from papilio._diloco.rounds.first_step import RANDOM_NUMBERS
 from papilio._diloco.rounds.handoff import Handoff
 from papilio._diloco.rounds.host import Host, ShardedHost
 from papilio._diloco.rounds.training import DiLoCoTraining
 from papilio._miners.replay import verdict
 from papilio._miners.replay.replay import Batches, Data, Interrupted, Replay, Result, Task
 from papilio._miners.replay.replay_data import Layout, ShardData, UnitData
-from papilio._miners.replay.replayable import generator_id, least_batch
+from papilio._miners.replay.replayable import least_batch
 from papilio._miners.replay.spool import Stored
 from papilio._miners.replay.stored_weights import Term
-from papilio._miners.replay.verdict import LOWEST_MARK, Comparison, OwnRuns
+from papilio._miners.replay.verdict import Comparison
 from papilio._miners.rules import audits, messages, workload
 from papilio._miners.rules.audits import Finding
 from papilio._miners.rules.messages import Claim
 from papilio._miners.rules.recipe import SKETCH_BYTES
 
 _KEPT = 256  # rounds, which is the most for which a validator keeps the outer weights
-_OLDEST_MARKS = 256  # rounds, like the next one
-_YOUNGEST_FOR_TRIALS = 32
-_TRIAL_FACTOR = 0.5  # of the mark; a trial is not paid, and a new optimizer magnifies differences
-_REPEATS = 0.9  # the agreement in a first step, which has equal weights in all runs
+_REPEATS = 0.8  # the agreement of two replays in their first step, which has equal weights
 
 
 class Sent(NamedTuple):
@@ -55,8 +53,12 @@ class Replayer:
         self._rates: dict[int, Rates] = {}  # by round
         self._least = least_batch(training.replica.model)
         self._spare: list[torch.Tensor] = []  # the memory of the latest SavedState
-        self._own_runs: OwnRuns | None = None
-        self._measured_in = -_OLDEST_MARKS  # the round of the weights of those runs
+        self._mark = verdict.mark_for(codings[1].codec, training.rule.orthogonalize)
+        self._is_repeatable = False  # as far as the replays have shown
+        self._trains = True  # the model's mode at the beginning of the loop
+
+    def begin(self) -> None:
+        self._trains = self._training.replica.model.training
 
     def on_round(self) -> None:
         """Records the rates of the updates that begin at the current outer weights."""
@@ -76,9 +78,10 @@ class Replayer:
         return Task(0, claim.trial, claim.steps, units, read, claim.recipe, [], [], rates, reach)
 
     def layout(self, own: int, ranks: int) -> Layout:
-        training = self._training
-        accumulate = self._job.order.accumulate if self._job.order else 1
-        return Layout(own, ranks, accumulate, training.every, training.step_items, self._least)
+        order = self._job.order
+        assert order is not None
+        step = self._training.declared_step(order)
+        return Layout(own, ranks, order.accumulate, self._training.every, step, self._least)
 
     def data_of(self, task: Task, layout: Layout) -> Data:
         order = self._job.order
@@ -96,9 +99,7 @@ class Replayer:
         if not (tasks := [(at, one) for at, one in enumerate(map(json.loads, rows)) if one]):
             return None
         owner, task = tasks[0]
-        # All ranks need the same plan, although they may have seen different steps.
-        step = max(self._host.gather(self._training.step_items))
-        layout = self.layout(index, len(rows))._replace(step=step)
+        layout = self.layout(index, len(rows))
         steps = 0
 
         def on_step() -> None:
@@ -155,82 +156,49 @@ class Replayer:
 
     def _audit(self, replay: Replay, task: Task, layout: Layout, sent: Sent | None) -> Batches:
         """Only the rank that has what was ``sent`` decides."""
-        order = self._job.order
-        assert order is not None
         host = self._host
         data = self.data_of(task, layout)
         if host.any(sent and sent.sketches and self.is_refuted(task, data, layout)):
             return sent and Finding(False, 0.0, 0.0)
-
-        size = self._training.replica.shares.size
-        spare = type(data).of_validator(order, size, layout, task.seed)
-        result: Result = yield from replay.of_miner(data, spare)
-        items = sum(host.gather(result.items))
+        result: Result = yield from self._replay(replay, data)
+        share = sum(host.gather(result.items)) / ((sent and sent.samples) or data.claimed or 1)
         found = self._compare(sent, result, data, replay.positions) if sent else None
-        is_like = data.is_exact and task.recipe.generator == generator_id(self._job)
-        # The first runs only serve to tell the owner, so they are short and do not last.
-        is_first = host.any(task.trial and self._own_runs is None)
-        if is_first or host.any(found and self._needs_own_runs(found, task, is_like)):
-            length = layout._replace(every=0) if is_first else layout
-            own = type(data).of_validator(order, size, length, task.seed + 1)
-            self._on_own_runs(own, *(yield from replay.of_validator(own, spare)))
-            self._measured_in = -_OLDEST_MARKS if is_first else task.recipe.merges[0][1]
-        if not (sent and found):
+        mark = verdict.OF_OLD_EVIDENCE if task.is_old else self._mark
+        self._is_repeatable |= host.any(found and found.agreement >= self._mark.agreement)
+        if task.trial and not self._is_repeatable:
+            assert replay.own is not None
+            replay.own.restore()
+            self._require_repeatable(result, (yield from self._replay(replay, data)))
+        if not found:
             return None
-        mark = self._mark(self._own_runs or OwnRuns(), task, is_like)
-        agreement = found.agreement if found.fit >= mark.fit else 0.0
-        share = items / (sent.samples or data.claimed or 1)
-        return Finding(found.reaches(mark), agreement, mark.agreement, share)
+        is_near = found.distance <= mark.distance or found.agreement < mark.agreement
+        return Finding(found.reaches(mark), found.agreement * is_near, mark.agreement, share)
+
+    def _replay(self, replay: Replay, data: Data) -> Batches:
+        model = self._training.replica.model
+        if self._trains and not model.training:  # the script has evaluated since
+            model.train()
+        return replay.run(data)
 
     def _compare(self, sent: Sent, result: Result, data: Data, positions: np.ndarray) -> Comparison:
-        """Without sketches, only the update decides."""
-        agreement = 1.0
+        """Without sketches, only the direction of the update decides."""
+        coding = self._codings[1]
+        update = Term(coding, sent.update.address).at(positions)
+        agreement = float(update @ result.update > 0)
         for stored in sent.sketches:
             rows = np.fromfile(stored.address, np.int8).reshape(-1, SKETCH_BYTES)
             agreement = verdict.agreement(rows, result.sketches, data.sizes)
-        update = Term(self._codings[1], sent.update.address).at(positions)
-        return Comparison(agreement, verdict.fit(update, result.update, result.decay))
+        return Comparison(agreement, verdict.distance(update, result.update, coding))
 
-    def _mark(self, runs: OwnRuns, task: Task, is_like: bool) -> Comparison:
-        mark = runs.mark(is_like, task.steps, self._training.rule.orthogonalize)
-        of_trial = max(_TRIAL_FACTOR * mark.agreement, LOWEST_MARK)
-        return mark._replace(agreement=of_trial) if task.trial else mark
-
-    def _needs_own_runs(self, found: Comparison, task: Task, is_like: bool) -> bool:
-        """How well honest runs agree changes with the training. A failure therefore needs runs
-        from the time of the update, and a pass that depends on them needs recent ones."""
-        is_hopeless = found.agreement < LOWEST_MARK or found.fit < 0
-        if is_hopeless or found.reaches(self._mark(OwnRuns(), task, is_like)):
-            return False
-        age = abs(task.recipe.merges[0][1] - self._measured_in)
-        if task.trial:  # strangers can repeat it, and an honest miner loses nothing by a failure
-            return age > max(self._measured_in, _YOUNGEST_FOR_TRIALS)
-        passes = found.reaches(self._mark(self._own_runs or OwnRuns(), task, is_like))
-        return age > (min(self._measured_in // 2, _OLDEST_MARKS) if passes else 0)
-
-    def _on_own_runs(self, data: Data, replayed: Result, like: Result, unlike: Result) -> None:
-        def agreement(run: Result, steps: int | None = None) -> float:
-            pair = (run.sketches[:steps], replayed.sketches[:steps])
-            return verdict.agreement(*pair, data.sizes[:steps])
-
-        def compare(run: Result) -> Comparison:
-            fit = verdict.fit(run.update, replayed.update, replayed.decay)
-            return Comparison(agreement(run), fit)
-
-        is_first = self._own_runs is None
-        self._own_runs = OwnRuns(compare(like), compare(unlike))
-        room = 1 - self._own_runs.mark(False, len(data.sizes)).agreement
-        if not is_first:
+    def _require_repeatable(self, first: Result, second: Result) -> None:
+        """Tells a wrong trial from a script with which every honest miner would fail."""
+        steps = [result.sketches[:1] for result in (first, second)]
+        if not self._host.any(all(step.any() for step in steps)):  # or it had no finite gradient
             return
-        if 0 != agreement(like, 1) < _REPEATS:
-            self._job.membership.say(
-                "cannot repeat its own steps, so audits notice little, and may fail honest miners. "
-                "Draw all random numbers from the global generators of torch, NumPy and Python"
+        if self._host.any(verdict.agreement(steps[0], steps[1], [1]) < _REPEATS):
+            raise ValueError(
+                f"papilio: rank {self._job.membership.rank} cannot audit miners, because the same "
+                "batch has given it two different gradients at the same weights. A step must not "
+                f"depend on earlier iterations or on a generator of its own. {RANDOM_NUMBERS}"
             )
-        elif agreement(unlike, 1) < agreement(like, 1) - 0.01:
-            self._job.membership.say(
-                "the script draws random numbers on the model's device, which differ on another "
-                f"kind of device. A miner that reports one can therefore skip up to "
-                f"{room:.0%} of its work unnoticed. To prevent that, set the dropout "
-                "to 0, and draw masks and augmentation in the loader"
-            )
+        self._is_repeatable = True

@@ -1,11 +1,12 @@
 """Reduces the gradient of each step to a few random projections, by which audits compare them."""
 
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import numpy as np
 import torch
 
+from papilio._diloco.model.moments import AddUp
 from papilio._miners.rules.recipe import SKETCH_BYTES
 from papilio._state import dtensors
 
@@ -13,8 +14,6 @@ PERIOD = 1021  # a prime, so that the signs do not repeat with the rows of a mat
 _VALUES = 4096  # of all tensors together, within the following limits for each one
 _WIDTHS = (8, 128)
 _ROWS = 1 << 16  # that are summed at once
-
-AddUp = Callable[[np.ndarray], np.ndarray]  # over the ranks that divide a model
 
 
 @functools.cache

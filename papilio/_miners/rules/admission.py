@@ -12,14 +12,14 @@ from papilio._miners.rules import influence, seats, workload
 from papilio._miners.rules.lending import LONGEST_STRIDE
 from papilio._miners.rules.messages import LEAST_STEPS, Part
 from papilio._miners.rules.registry import Registry
-from papilio._miners.rules.seats import Delivery, Update
+from papilio._miners.rules.seats import Delivery, Seat, Update
 from papilio._miners.rules.standings import ShardRanges
 
 _FADING = 0.9  # of the best pace, with each round
 _LEAD = 4  # times the samples of a validator's round, where no deal limits them
 _CLEAR_COSINE = 0.2  # near convergence, honest updates disagree too
 _BENCHING = (seats.SHORT, seats.OVERSIZED, seats.OUTPACED)
-_BLAMELESS = (*_BENCHING, seats.STALE, seats.UNREADABLE, BANNED)
+_BLAMELESS = (*_BENCHING, seats.STALE, seats.UNEVEN, seats.UNREADABLE, BANNED)
 UNLIMITED = 1 << 40
 
 
@@ -91,6 +91,20 @@ def _bounded(registry: Registry, delivery: Delivery, limits: Limits) -> Delivery
     return delivery._replace(parts=parts, steps=max(0, steps))
 
 
+def _is_current(seat: Seat, rounds: list[int]) -> bool:
+    """A miner sends an update only after the result of the previous one. The next update thus
+    begins with that result, and merges one that contains the update in between."""
+    pairs = zip(rounds, (seat.earliest, seat.round), strict=False)
+    return all(used >= least for used, least in pairs)
+
+
+def _has_dictated_steps(delivery: Delivery, limits: Limits) -> bool:
+    """A replay finds the short batches of a stream by itself, because it reads them in order."""
+    ends = [stop for part in delivery.parts for _, stop in part.spans]
+    may_be_short = not (limits.exact and ends) or max(ends) >= limits.end
+    return delivery.is_even and (delivery.has_full_steps or may_be_short)
+
+
 def _flaw(registry: Registry, delivery: Delivery, limits: Limits, usual_cosine: float) -> str:
     seat = registry.seats[delivery.parts[0].key]
     if not is_valid(registry, delivery.parts):
@@ -107,6 +121,8 @@ def _flaw(registry: Registry, delivery: Delivery, limits: Limits, usual_cosine: 
         return delivery.flaw
     if delivery.steps and not delivery.norm:
         return seats.ZERO
+    if delivery.steps and not _is_current(seat, delivery.rounds):
+        return seats.STALE
     if usual_cosine > _CLEAR_COSINE and delivery.cosine < -usual_cosine / 2:
         return seats.OPPOSED
     free = spans.length(spans.below(registry.shares.free, limits.end))
@@ -115,6 +131,8 @@ def _flaw(registry: Registry, delivery: Delivery, limits: Limits, usual_cosine: 
     has_data = any(part.spans or part.places for part in delivery.parts)
     if delivery.steps < (int(has_data) if runs_out else LEAST_STEPS):
         return seats.SHORT
+    if not (runs_out or _has_dictated_steps(delivery, limits)):
+        return seats.UNEVEN
     size = sum(part.samples for part in delivery.parts) / limits.step_size / registry.ranks
     return seats.OVERSIZED * workload.is_too_large(delivery.steps, size, registry.most_steps)
 
@@ -175,6 +193,7 @@ def commit(registry: Registry, updates: Iterable[Update], round: int, best: int)
             registry.standings[update.serial].calls = 0
         for part in update.delivery.parts:
             seat = registry.seats[part.key]
+            seat.earliest = max(seat.earliest, seat.round)
             seat.round, seat.samples, seat.why, seat.dry = round, part.samples, "", False
             seat.version, seat.delivered = registry.tick(), seat.delivered + part.samples
             best = max(best, min(part.samples, update.weight))

@@ -92,12 +92,6 @@ class Audits:
     def on_trial(self) -> set[int]:
         return {segment.serial for segment in self.segments() if segment.trial}
 
-    def held(self) -> list[tuple[int, int]]:
-        samples = {serial: segment.samples for serial, segment in self.open.items()}
-        if running := self.running:
-            samples[running.serial] = samples.get(running.serial, 0) + running.samples
-        return list(samples.items())
-
     def add_trial(self, trial: Segment) -> None:
         if trial.serial not in self.on_trial():
             self._trials[trial.serial] = trial
@@ -138,7 +132,7 @@ class Audits:
         self._drains = drains
         for serial, segment in list(self.open.items()):
             standing = standings.get(serial)
-            if not (standing and standing.pending):  # it was convicted, or paid at its record
+            if not (standing and standing.pending):  # it was convicted
                 self.drop(serial)
             elif not standing.streak:
                 self._queue[segment] = _Urgency.FIRST

@@ -17,7 +17,7 @@ from papilio._diloco.rules.shares import ENDLESS
 from papilio._diloco.rules.spans import Spans
 from papilio._miners.rules.recipe import Recipe
 
-PROTOCOL = 6
+PROTOCOL = 7
 FIRST_KEY = 1000  # without a slot; each invitation has so many keys
 LEAST_STEPS = 8  # of an audited update, because an audit compares consecutive steps
 MOST_RANKS = 16  # of a miner without a slot

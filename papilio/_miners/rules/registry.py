@@ -1,7 +1,6 @@
 """The miners of a job, their data and their standing. The rules are pure, and all validators
 apply them to the same rows, so a miner can change its home at any time and loses nothing."""
 
-import collections
 import json
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple
@@ -19,6 +18,7 @@ from papilio._state.records import Position
 _CALLS = (2, 8)  # for rounds without an update that counts: before and after an upload has arrived
 _MOST_SLOTS = 256
 _ABSENCE = 2  # rounds for which a seat is kept without a connection
+_LAG = 32  # rounds by which a miner may be behind until two of its updates have counted
 _SPARED = 4  # a miner keeps its data at the end if it has this fraction of the best pace, at least
 
 
@@ -84,6 +84,7 @@ class Registry:
         now = self.tick()
         seat = self.seats[key] = Seat(serial, process, round, lease=now, version=now, dealt=now)
         seat.benched = self.expired
+        seat.earliest = round - _LAG
         return seat
 
     def _remove(self, key: int) -> None:
@@ -199,18 +200,6 @@ class Registry:
         for key in keys:
             self._remove(key)
         return Payment(0, payment.failed + standing.pending), True
-
-    def pay_lost(self, rows: Iterable[Attendance], round: int) -> dict[int, Payment]:
-        """Pays for the work that no home can audit. Call it after the verdicts."""
-        held: collections.Counter[int] = collections.Counter()
-        for row in rows:
-            held.update(dict(row.held))
-        payments = {}
-        for serial, standing in self.standings.items():
-            if any(payment := standing.on_evidence(held[serial], round)):
-                payments[serial] = payment
-                self._renew_leases(serial)
-        return payments
 
     def deal_again(self, verdict: Verdict) -> None:
         """A shard can only go back if nobody else has continued it."""

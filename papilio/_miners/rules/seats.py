@@ -11,6 +11,8 @@ NEWCOMER = "it has not passed its trial yet"
 ABSENT = "it is not connected"
 INVALID = "it has claimed data that it was not dealt"
 STALE = "it has trained on weights that are too old for an audit"
+MERGES = "it has not merged the results of the rounds as the job dictates"
+UNEVEN = "the steps of its update differ in size, although the data has not run out"
 ZERO = "its update is zero"
 OUTPACED = "the others have run out of data, and have taken over its share"
 SHORT = "its update is too short for an audit"
@@ -41,6 +43,7 @@ class Seat:
     pace: int = 0  # the units of its last update
     delivered: int = 0  # samples, while the validators wait for it
     benched: bool = False  # it gets no more data in this stage
+    earliest: int = 0  # the round at whose weights its next update may begin
 
 
 class Presence(NamedTuple):
@@ -58,7 +61,6 @@ class Attendance(NamedTuple):
     ready: list[int]  # their updates have arrived
     on_trial: list[int]  # their trials await a verdict
     verdicts: list[Verdict]
-    held: list[tuple[int, int]] = []  # the samples for which it has evidence, by invitation
     validator: int = 0  # its own invitation
     ranks: int = 1  # that share the steps of its replays
 
@@ -75,6 +77,9 @@ class Delivery(NamedTuple):
     rate: float  # bytes per second, at least
     round_trip: float  # seconds, or 0
     cosine: float = 0.0  # with its home's own progress
+    rounds: list[int] = []  # whose weights it has used, if the job replays it
+    has_full_steps: bool = True  # see Recipe, like the next one
+    is_even: bool = True
 
 
 class Update(NamedTuple):

@@ -49,7 +49,9 @@ class Upload(NamedTuple):
             part._replace(spans=spans.merged(part.spans)) if _is_plain(part.spans) else part
             for part in claim.parts
         ]
-        return Delivery(claim.number, claim.steps, parts, *self[2:7])
+        recipe = claim.recipe
+        shape = (recipe.rounds[:2], recipe.has_full_steps, recipe.is_even)
+        return Delivery(claim.number, claim.steps, parts, *self[2:7], 0.0, *shape)
 
 
 def _is_plain(some: spans.Spans) -> bool:

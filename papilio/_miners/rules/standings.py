@@ -11,7 +11,6 @@ CONVICTING = 4  # failed audits
 _CONFIRMING = 2  # of them, which other validators must have found if the job has had several
 _FORGIVING = 16  # passed audits in a row, which cancel the oldest failure
 _MOST_SETBACKS = 12  # the longest pause has 2048 rounds
-_GRACE = 4  # rounds in which a restarted home can bring its evidence back
 DOUBTFUL = 0.25  # the alignment below which a miner weighs less
 
 ShardRanges = list[tuple[int, int, int, bool]]  # a shard, from, to, and whether it has ended
@@ -60,7 +59,6 @@ class Standing:
     streak: int = 0  # passed audits in a row
     calls: int = 0  # for a round, since its last update has counted
     next_trial: int = 0  # a round
-    lost_in: int | None = None  # the round since which pending work has had no evidence
     setbacks: list[int] = dataclasses.field(default_factory=list)  # the homes' ranks
     failures: list[int] = dataclasses.field(default_factory=list)  # the auditors' invitations
     alignment: float | None = None  # its recent cosines with a validator, relative to the median
@@ -76,30 +74,13 @@ class Standing:
         self.doubted_in = (self.doubted_in or round) if self.alignment < DOUBTFUL else None
 
     def pay(self, samples: int, share: float) -> Payment:
-        """Decides pending samples. Evidence that returns late must not pay them again."""
+        """Decides pending samples. Older evidence that a restart finds must not pay them again."""
         samples = min(samples, self.pending)
         verified = round(samples * share)
         self.pending -= samples
         self.verified += verified
         self.failed += samples - verified
         return Payment(verified, samples - verified)
-
-    def pay_unaudited(self, held: int = 0) -> Payment:
-        """Pays at its record, except for the samples whose evidence is ``held``. Without a record,
-        the samples stay pending until an audit has created one."""
-        self.lost_in = None
-        decided = self.verified + self.failed
-        return self.pay(self.pending - held, self.verified / decided) if decided else Payment()
-
-    def on_evidence(self, held: int, round: int) -> Payment:
-        """Takes the samples for which homes have evidence, and pays the others after a while."""
-        if held >= self.pending:
-            self.lost_in = None
-        elif self.lost_in is None:
-            self.lost_in = round
-        elif round - self.lost_in >= _GRACE:
-            return self.pay_unaudited(held)
-        return Payment()
 
     def set_back(self, home: int, round: int) -> None:
         """Requires another trial, after twice the pause. Ranks that fail together count once."""

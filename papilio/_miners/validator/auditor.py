@@ -10,7 +10,7 @@ from papilio._diloco.rounds.handoff import Handoff
 from papilio._diloco.rounds.host import Host, ShardedHost
 from papilio._diloco.rounds.training import DiLoCoTraining
 from papilio._job import machine
-from papilio._miners.replay import evidence, replay_data
+from papilio._miners.replay import evidence
 from papilio._miners.replay.evidence import Context, Evidence
 from papilio._miners.replay.replay import Batches
 from papilio._miners.replay.replayer import Replayer, Sent
@@ -41,7 +41,6 @@ class Auditor:
         self._server = server
         self._spool = server.spool
         self._every = every
-        self._host = host
         self._own_steps = 0  # of which the queue knows
         self._coding = training.replica.weights.coding("fp16", travels=False)  # of the weights
         self._kept = min(max(_ROOM // self._coding.nbytes, _KEPT[0]), _KEPT[1])
@@ -58,6 +57,7 @@ class Auditor:
         earlier = self._fingerprint
         self._fingerprint = hashlib.sha256(ascii(facts).encode()).hexdigest()
         self._handoff = handoff
+        self._replayer.begin()
         if not earlier:
             with self._server.changed:
                 segments = evidence.load(self._spool, self._context)
@@ -65,12 +65,15 @@ class Auditor:
                     if self.audits.open.setdefault(segment.serial, segment) is not segment:
                         self.audits.running = segment
                 evidence.remove_others(self._spool, segments)
-        elif earlier != self._fingerprint:
-            self.clear()
+        elif earlier != self._fingerprint or not handoff.data.deals:
+            with self._server.changed:
+                self.audits = Audits(self._every, secret)
+            self.settle()
 
-    def clear(self) -> None:
+    def settle(self) -> None:
+        """The script may change the weights next. Evidence stays, because a loop that was left
+        with ``break`` may continue, also in another run."""
         with self._server.changed:
-            self.audits = Audits(self._every, secret)
             self._server.starts = {}
         self.save()
 
@@ -196,9 +199,7 @@ class Auditor:
             self.audits.advance(round, registry.standings, present, drains)
             tasks = [segment.evidence.task for segment in self.audits.segments()]
         units = [span for task in tasks for spans in task.units for span in spans]
-        layout = self._replayer.layout(0, self._host.size)
-        spare = replay_data.spare_units(layout, training.replica.shares.size)
-        self._handoff.data.retain(units + spare)
+        self._handoff.data.retain(units)
         self._handoff.changed.notify_all()
 
     # On the training thread of each rank of this host.

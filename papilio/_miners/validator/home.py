@@ -109,6 +109,11 @@ class Home(Miners):
             self._await_miners()
             if registry.stage.replays and not (registry.standings or registry.validators):
                 self._payroll.open()
+        if self._job.settings.audit and self._job.accounts and not registry.stage.replays:
+            self._training.replica.say_once(
+                "cannot audit miners in this loop, so their samples stay pending. Loop over "
+                "job.batches(loader), or pay for unchecked work with `papilio scores --pending`"
+            )
         self._membership.watch.admits_miners = False
         self._auditor.begin(handoff)
         self._intake.begin()
@@ -145,7 +150,8 @@ class Home(Miners):
     def settle(self, place: str) -> None:
         registry, trained = self._registry, self._registry.stage.number
         self._end_stage()
-        self.pay_rest()
+        self.explain_rest()
+        self._auditor.settle()
         registry.advance(Phase.SETTLED)
         self._copies.on_settled(registry.stage.number, self.listens)
         self._publish(settled=(registry.stage.number, self._totals.rounds), admits=True)
@@ -160,9 +166,9 @@ class Home(Miners):
         slots.admit(self._job, place, missing)
         self._publish(admits=False)
 
-    def pay_rest(self) -> None:
-        self._payroll.pay_rest()
-        self._auditor.clear()
+    def explain_rest(self) -> None:
+        if self._registry.stage.replays:
+            self._payroll.explain_rest()
 
     def leave(self) -> None:
         self._end_stage()
@@ -245,8 +251,7 @@ class Home(Miners):
         window = max(self._training.patience, 2 * statistics.median(self._seconds or [0]))
         window = min(window, self._job.settings.busy_timeout)
         expires = self._waits_since is not None and time.monotonic() - self._waits_since > window
-        owes = any(standing.pending for standing in self._registry.standings.values())
-        present = homes or audits or owes or bool(self._registry.seats)
+        present = homes or audits or bool(self._registry.seats)
         return status._replace(miners=present, audits=audits, expires=expires)
 
     def attend(self, meeting: Meeting) -> None:
@@ -262,10 +267,8 @@ class Home(Miners):
             own = server.sessions.attendance(
                 registry.stage.number, tried, self._auditor.take_verdicts()
             )
-            held = self._auditor.audits.held()
         assert self._job.group.credentials is not None
         own = own._replace(
-            held=held,
             ranks=self._ranks,
             validator=self._job.group.credentials.serial,
             present=[p for p in own.present if not self._gate.refusal(p.key, p.serial, False)],

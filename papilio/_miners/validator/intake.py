@@ -228,7 +228,7 @@ class Intake:
                 "weigh less until an audit confirms them; shuffle the data if that is common"
             )
         for part in delivery.parts:
-            verified = 0 if self._registry.stage.replays else part.samples
+            verified = 0 if self._job.settings.audit else part.samples
             link = (delivery.rate, delivery.round_trip) if part.key == update.key else ()
             entry = MinerEntry(update.serial, part.key, delivery.name, update.home)
             accounts.credit(entry._replace(samples=part.samples, verified=verified, link=link))

@@ -6,7 +6,7 @@ from papilio._diloco.rounds.training import DiLoCoTraining
 from papilio._ledger.ledger import Audit, MinerEntry
 from papilio._miners.rules.registry import Registry
 from papilio._miners.rules.seats import Attendance
-from papilio._miners.rules.standings import CONVICTING, Outcome, Payment, Standing, Verdict
+from papilio._miners.rules.standings import CONVICTING, Outcome, Standing, Verdict
 
 
 def name_of(serial: int, name: str) -> str:
@@ -35,27 +35,17 @@ class Payroll:
                     self._registry.deal_again(verdict)
                 elif self._record(verdict, home, row.validator):
                     convicted.append(verdict.serial)
-        for serial, payment in self._registry.pay_lost(rows.values(), self._totals.rounds).items():
-            self._credit(serial, payment)
         return convicted
 
-    def pay_rest(self) -> None:
+    def explain_rest(self) -> None:
         """Once the script has left its loop, nothing can be replayed."""
-        for serial, standing in self._registry.standings.items():
-            if any(payment := standing.pay_unaudited()):
-                self._credit(serial, payment)
-            elif standing.pending:
-                self._job.replica.say_once(
-                    f"{name_of(serial, standing.name)} has had no audit, so its {standing.pending} "
-                    "samples stay pending until it has one; end a loop with job.stop() instead of "
-                    "`break`, so that the open audits finish"
-                )
-
-    def _credit(self, serial: int, payment: Payment) -> None:
-        standing = self._registry.standings[serial]
-        entry = MinerEntry(serial, standing.key, standing.name, -1, **payment._asdict())
-        assert self._job.accounts is not None
-        self._job.accounts.credit(entry, closes=True)
+        standings = self._registry.standings.values()
+        if pending := sum(standing.pending for standing in standings):
+            self._job.replica.say_once(
+                f"{pending} samples of miners have had no audit, so they stay pending. End a loop "
+                "with job.stop() instead of `break`, so that the open audits finish. To pay for "
+                "unchecked work, use `papilio scores --pending`"
+            )
 
     def _record(self, verdict: Verdict, home: int, validator: int) -> bool:
         """Returns whether the verdict convicts the miner."""

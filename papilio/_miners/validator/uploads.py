@@ -10,7 +10,6 @@ from papilio._miners.rules.messages import Claim
 from papilio._miners.rules.recipe import SKETCH_BYTES
 from papilio._miners.rules.sessions import Session, Upload
 
-_MOST_MERGES = 256
 _SHORTEST, _LARGE = 0.05, 1 << 20  # an upload shows a rate if it has these seconds or bytes
 _LARGER = 4  # times the update's norm, which a previous one may have that has not counted here
 
@@ -52,8 +51,7 @@ class Receiver:
         if keys[:1] != [self._session.key] or len({*keys} & {*self._keys}) < len(keys):
             raise ValueError("a claim names other ranks")
         self._claim, self._began, self._bytes = claim, now, 0
-        merges = claim.recipe.merges[: _MOST_MERGES + 1]
-        self._starts = None if starts is None else [starts.get(round) for _, round in merges]
+        self._starts = None if starts is None else list(map(starts.get, claim.recipe.rounds[:2]))
         self._content, self._missing = Content(None), []
         if claim.steps <= 0:
             return self._complete(claim, now)
@@ -101,7 +99,9 @@ class Receiver:
     def _attach(self, claim: Claim, content: Content) -> str:
         """Returns why the update cannot be replayed."""
         content.starts = [one for one in self._starts or () if one]
-        if not 0 < len(content.starts) == len(claim.recipe.merges) <= _MOST_MERGES:
+        if not claim.recipe.merges_once(claim.steps):
+            return seats.MERGES
+        if len(content.starts) < len(claim.recipe.merges):
             return seats.STALE
         if not content.sketches or content.sketches.size != claim.steps * SKETCH_BYTES:
             return seats.OVERSIZED

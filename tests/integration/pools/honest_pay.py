@@ -42,6 +42,10 @@ for _name, _options in (
 ROWS["GPT-2 with rare tokens and weight decay"] = dict(
     model="gpt2", rare_tokens=8000, weight_decay=0.1, options={"audit_every": 10}
 )
+ROWS["GPT-2, a miner in bf16 that is four times as fast"] = dict(
+    model="gpt2", seconds=0.12, options={"audit_every": 1}, of_miner={"seconds": 0, "bf16": True}
+)
+ROWS["Noise that is drawn on the GPU"] = dict(model="images", device="cuda", noise="device")
 _LIMITED = {"max_steps": 250, "samples": 40_000}
 ROWS["GPT-2, Trainer with max_steps"] = dict(_LIMITED, model="gpt2", loop="trainer", accumulate=2)
 ROWS["Masked language model, Lightning with max_steps"] = dict(
@@ -73,7 +77,8 @@ def train(pool, *miners):
 
 
 def print_row(title):
-    settings = ROWS[title]
+    settings = dict(ROWS[title])
+    of_miner = settings.pop("of_miner", {})
     if "device" in settings:  # importing transformers would initialize CUDA before the fork
         server_with("tests.support.stand_in")
     elif (model := settings["model"]) != "images":
@@ -85,7 +90,12 @@ def print_row(title):
         open_pool(pathlib.Path(folder), **settings) as pool,
     ):
         pool.owner.start()
-        ((counted, paid),) = train(pool, pool.machine("anna", "miner", 0).start())
+        if settings.get("noise"):
+            assert pool.owner.ends() and "draws random numbers on the GPU" in pool.owner.said
+            print(f"| {title} | | The job is refused. | | |", flush=True)
+            return True
+        anna = pool.machine("anna", "miner", 0, **of_miner)
+        ((counted, paid),) = train(pool, anna.start())
         replays = pool.owner.reports("replay")
         if loop:
             logs = pool.owner.reports("log")

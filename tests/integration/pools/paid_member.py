@@ -6,6 +6,7 @@ import os
 import pathlib
 import sys
 import time
+import types
 from pydoc_data.topics import topics
 
 import torch
@@ -17,7 +18,6 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 import papilio
 from papilio._internet import entrance
-from papilio._miners.client import journal
 from papilio._miners.client.outbox import Outbox
 from papilio._miners.rules.audits import Audits
 
@@ -186,7 +186,8 @@ def with_own_loop(model, loader):
     own_generator = torch.Generator()
     job = papilio.DiLoCo(model, optimizer, scheduler, scaler, local=[own_generator], **OPTIONS)
     accumulate = SETTINGS["accumulate"]
-    half = SETTINGS.get("half", False)
+    half = torch.float16 if SETTINGS.get("half") else SETTINGS.get("bf16") and torch.bfloat16
+    private = types.SimpleNamespace(generator=torch.Generator())
 
     def leave_traces():
         group = optimizer.param_groups[0]
@@ -202,10 +203,13 @@ def with_own_loop(model, loader):
         if job.counts:
             tell("traces", counters=counters, drawn=drawn, seed=torch.initial_seed())
 
-    for index, batch in enumerate(job.batches(loader, accumulate), 1):
+    for index, batch in enumerate(job.batches(loader, SETTINGS.get("declared", accumulate)), 1):
         if SETTINGS.get("other_device"):  # which draws other numbers from the same seed
             torch.default_generator.manual_seed(torch.initial_seed() + 1)
-        with torch.autocast(DEVICE, torch.float16) if half else contextlib.nullcontext():
+        if noise := SETTINGS.get("noise"):
+            drawn = {"cpu": {}, "device": {"device": DEVICE}, "private": vars(private)}
+            batch["images"] += torch.randn(batch["images"].shape, **drawn[noise]).cpu()
+        with torch.autocast(DEVICE, half) if half else contextlib.nullcontext():
             loss = model(**{name: values.to(DEVICE) for name, values in batch.items()})["loss"]
         scaler.scale(loss / accumulate).backward()
         if index % accumulate == 0:
@@ -291,8 +295,6 @@ if __name__ == "__main__":
     os.environ.setdefault("LOCAL_RANK", "0")
     os.environ.setdefault("LOCAL_WORLD_SIZE", "1")
     report_replays()
-    if SETTINGS.get("other_device"):
-        journal.generator_id = lambda job: 1
     if SETTINGS.get("late_rank") == int(os.environ["LOCAL_RANK"]):
         delay_trial(SETTINGS["late_until"])
     dist.init_process_group("papilio")

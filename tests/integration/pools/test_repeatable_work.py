@@ -30,16 +30,16 @@ def test_a_miner_is_paid_and_its_replays_leave_no_traces(tmp_path, variant):
     of_job, of_miner = VARIANTS[variant]
     with open_pool(tmp_path, scaler=True, samples=2048, options={"every": 20}, **of_job) as pool:
         owner = pool.owner.start(traces=True, seconds=0.03)
-        anna = pool.machine("anna", "miner", 0, own_rate=1e40, seconds=0, **of_miner).start()
+        own = dict(of_miner, own_rate=1e40, seconds=0, other_device=True)
+        anna = pool.machine("anna", "miner", 0, **own).start()
         ((counted, paid),) = train(pool, anna)
         replays = owner.reports("replay")
         assert paid >= TARGET * counted > 0, replays
-        # Only the same random numbers, batches and rates give a trial such an agreement.
+        # Only the same batches and rates, and no dropout, give a trial such an agreement.
         (trial,) = [replay for replay in replays if replay["trial"]]
         assert trial["agreement"] > 0.97, replays
         steps = [report["step"] for report in owner.reports("step") if report["counts"]]
         assert steps == list(range(1, len(steps) + 1)), "a replay has advanced job.step"
-        assert owner.said.count("another kind of device") == 1
         generator = torch.Generator()
         for step, traces in enumerate(owner.reports("traces"), 1):
             assert traces["counters"] == [step] * 4
@@ -78,14 +78,29 @@ def test_a_miner_with_large_batches_gets_smaller_ones_and_is_paid(tmp_path, data
         assert max(replay["length"] for replay in replays) <= 15, replays
 
 
+def test_the_owner_is_refused_at_its_first_step_if_it_accumulates_by_itself(tmp_path):
+    with open_pool(tmp_path, accumulate=3, declared=1) as pool:
+        owner = pool.owner.start()
+        assert owner.ends() and not owner.reports("step")
+        assert "loop over job.batches(loader, accumulate=N)" in owner.said
+
+
 @pytest.mark.nightly
-def test_a_miner_with_other_dropout_masks_is_paid(tmp_path):
-    with open_pool(tmp_path) as pool:
+def test_noise_from_the_global_generator_is_paid_if_a_replay_has_the_same_batches(tmp_path):
+    with open_pool(tmp_path, noise="cpu", batch=32, samples=16_384) as pool:
         pool.owner.start()
-        anna = pool.machine("anna", "miner", 0, other_device=True).start()
-        ((counted, paid),) = train(pool, anna)
-        replays = pool.owner.reports("replay")
-        assert paid >= TARGET * counted > 0 and replays[0]["agreement"] < 0.88, replays
+        ben = pool.machine("ben", "miner", 0, batch=2, accumulate=16).start()
+        assert ben.ends() and "Use a batch size of 32" in ben.said
+        ((counted, paid),) = train(pool, pool.machine("anna", "miner", 0, batch=8).start())
+        assert paid == counted > 0
+
+
+@pytest.mark.nightly
+def test_a_job_that_cannot_repeat_its_steps_is_refused_at_the_first_trial(tmp_path):
+    with open_pool(tmp_path, noise="private") as pool:
+        owner = pool.owner.start()
+        pool.machine("anna", "miner", 0).start()
+        assert owner.ends() and "two different gradients at the same weights" in owner.said
 
 
 @contextlib.contextmanager

@@ -111,23 +111,25 @@ def test_work_before_ctrl_c_is_saved_and_paid_after_the_restart(tmp_path, capsys
 
         finish(pool, owner.start())
         after = scores_of(pool, capsys)[0]["anna"]
-        assert (after["samples"], after["unverified"]) == (before["samples"], 0)
+        lost = before["pending"] * loses_disk
+        assert (after["samples"], after["pending"], after["failed"]) == (before["samples"], lost, 0)
         assert (after["audits"] > before["audits"]) != loses_disk
         assert [report["number"] for report in owner.reports("round")].count(last_round) == 1
         assert owner.reports("end")[-1]["samples"] == 640 * 24 and not evidence.exists()
 
 
 @pytest.mark.parametrize("ending", tiers.cases(["break", "finish"], ci=["break"]))
-def test_work_is_paid_at_the_record_if_the_loop_is_left(tmp_path, capsys, ending):
-    with open_pool(tmp_path, audit_every=None, ending=ending) as pool:
+def test_unaudited_work_stays_pending_if_the_loop_is_left(tmp_path, capsys, ending):
+    with open_pool(tmp_path, audit_every=10**6, ending=ending) as pool:
         owner = pool.owner.start()
         anna = pool.machine("anna", "miner", 0).start()
         owner.wait(lambda: "has passed an audit" in owner.said, "a record")
-        has_counted(anna, owner)
+        has_counted(anna, owner, 2)
         pool.release()
         assert owner.ends() == 0 and owner.reports("end")[0]["samples"] < 640 * 24
         account = scores_of(pool, capsys)[0]["anna"]
-        assert account["samples"] and not account["unverified"]
+        assert account["verified"] and account["pending"] and not account["failed"]
+        assert f"{account['pending']} samples of miners have had no audit" in owner.said
 
 
 def test_a_job_waits_for_its_miner_and_stops_after_the_open_audits(tmp_path, capsys):

@@ -52,7 +52,6 @@ from papilio._ledger.agreement import Agreement
 from papilio._membership.invitations import invitation
 from papilio._miners.replay import replayable, spool
 from papilio._miners.replay.replayer import Replayer
-from papilio._miners.rules.standings import Standing
 from papilio._miners.transport.wire import Connection
 from papilio._miners.validator import auditor
 from papilio._state import companions, rng
@@ -272,15 +271,6 @@ def _observed(own_average):
     return average
 
 
-def _observed_payment(pay_unaudited):
-    def pay(standing, held=0):
-        payment = pay_unaudited(standing, held)
-        current_host().world.oracle.on_unaudited_pay(sum(payment))
-        return payment
-
-    return pay
-
-
 def fakes():
     seeded = types.SimpleNamespace(
         randbits=random.getrandbits, token_hex=lambda size: random.randbytes(size).hex()
@@ -306,7 +296,6 @@ def fakes():
         (spool.Spool, "write", fake_disk.unless_full(spool.Spool.write)),
         (replayable, "_loads_randomly", lambda order: False),
         (Averaging, "_own_average", _observed(Averaging._own_average)),
-        (Standing, "pay_unaudited", _observed_payment(Standing.pay_unaudited)),
         (Replayer, "run", marked_model.run_replay),
         (Agreement, "add_line", _forging(Agreement.add_line)),
         (invitation, "read", lambda path: current_host().invitation),

@@ -95,19 +95,10 @@ def _departs(plan):
 
 # The same for audited jobs. A last entry selects the plans in which the rule can matter.
 PAY_MUTANTS = {
-    "the end of a loop pays": (
-        "_miners.validator.home:Home.settle", "self.pay_rest()", "pass", "unpaid at the end",
-        lambda plan: plan.ending == Ending.FINISH,
-    ),
     "stop() finishes the open audits": (
         "_diloco.rounds.loops:DiLoCoLoops._finish_audits", "not member.host.any(self._dealt)",
-        "False", "paid unaudited",
+        "False", "unpaid at the end",
         lambda plan: plan.ending == Ending.STOP and not plan.faults,
-    ),
-    "the end of the script pays": (
-        "_diloco.rounds.member:Member.exit", "self.role.miners.pay_rest()", "pass",
-        "unpaid at the end",
-        lambda plan: plan.ending == Ending.BREAK,
     ),
     "Ctrl-C saves": (
         "_diloco.rounds.member:Member.exit", "job.checkpoints.outdated", "False", "lost progress",
@@ -115,15 +106,11 @@ PAY_MUTANTS = {
     ),
     "a new run takes over the pending samples": (
         "_miners.validator.home:Home.begin", "self._payroll.open()", "pass", "unpaid",
-        lambda plan: _stops(plan, Event.KILL),
+        lambda plan: _stops(plan, Event.INTERRUPT) and plan.ending == Ending.DATA,
     ),
     "a restarted home continues its audits": (
         "_miners.replay.evidence:load", "return segments", "return []", "unpaid",
         lambda plan: _stops(plan, Event.INTERRUPT) and plan.ending == Ending.DATA,
-    ),
-    "work without evidence is paid": (
-        "_miners.rules.standings:Standing.on_evidence", ">= _GRACE", "< 0", "after it has left",
-        lambda plan: _departs(plan) and any(fault.event == Event.DAMAGE for fault in plan.faults),
     ),
     "damaged evidence is not replayed": (
         "_miners.replay.spool:Stored.is_intact", "== self.checksum", "!= -1", "",

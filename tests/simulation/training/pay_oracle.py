@@ -5,12 +5,11 @@ Each honest sample that has entered an average must be paid exactly once, with t
 - When the last validator stops, the round that it was completing may be lost. Its samples need no
   pay unless they are in the final model.
 - If all copies of some lines of the ledger are lost, so is the pay for the samples in those lines.
-- A miner that has had no audit is not paid for work whose evidence is lost, or whose loop was left
-  with ``break``. Its samples must stay pending.
+- Work whose evidence is lost, or whose loop was left with ``break``, must stay pending.
 - Once a validator with wrong replays has failed a miner's audit, that miner's samples may be
   recorded as failed. They must still be recorded and decided.
 
-A job without faults and without ``break`` must audit all work, and pay none at a miner's record.
+A job without faults and without ``break`` must audit all work. Only a passed audit verifies any.
 """
 
 import collections
@@ -37,6 +36,8 @@ def read_ledger(path):
                 account = accounts[int(entry["id"].removeprefix("invitation "))]
                 account.update({name: entry[name] for name in ("samples", "verified", "failed")})
                 account["audits"] += len(entry["audits"])
+                if not any(audit["passed"] for audit in entry["audits"]):
+                    account["unaudited"] += entry["verified"]
                 account["convictions"] += bool(entry["convicted"])
                 if not all(audit["passed"] for audit in entry["audits"]):
                     account["failed audits"] += 1
@@ -118,10 +119,6 @@ class Oracle:
                 world.counts["departures with pay"] += bool(account["verified"])
                 self._check_pay(member, account, process.marks(), "ten rounds after it has left")
 
-    def on_unaudited_pay(self, samples):
-        may_skip_audits = self._plan.faults or not self._can_audit_all()
-        self._require(may_skip_audits or not samples, "%s samples are paid unaudited", samples)
-
     def on_departure(self, member):
         if not self._plan.miner(member).lies:
             self._departures[member] = self._world.rounds
@@ -155,6 +152,7 @@ class Oracle:
             account = accounts[member]
             decided = account["verified"] + account["failed"]
             self._require(decided <= account["samples"], "miner %s is paid twice", member)
+            self._require(not account["unaudited"], "miner %s is paid unaudited", member)
             # The pause doubles, but an upload may reach two homes.
             pauses = self._world.runs * (self._world.rounds + 1).bit_length()
             most = min(plan.validators, 2) * pauses
@@ -180,7 +178,7 @@ class Oracle:
             self._world.counts["samples without honest work"] += int(untrained.sum())
 
     def _can_audit_all(self):
-        """Work without evidence, or without a loop to replay it, is paid at the miner's record."""
+        """An audit needs the evidence, and a loop in which to replay it."""
         plan = self._plan
         faults = [fault for fault in plan.faults if not plan.miner(fault.member or 0)]
         keeps_evidence = all(_is_gentle(fault) and plan.slots == 1 for fault in faults)
@@ -193,9 +191,10 @@ class Oracle:
         paid = account["verified"]
         if self._plan.wrong_replayer is not None and account["failed audits"]:
             paid += account["failed"]
-        if not (account["audits"] or account["failed"] or self._can_audit_all()):
-            self._world.counts["miners without a record"] += bool(account["samples"])
-            paid += account["samples"] - account["verified"]
+        if not self._can_audit_all():
+            pending = account["samples"] - account["verified"] - account["failed"]
+            self._world.counts["pending samples"] += pending
+            paid += pending
         facts = f"{when}: {counted} samples have counted, and the ledger has {dict(account)}"
         self._require(not account["convictions"], "honest miner %s is convicted", member)
         self._require(paid >= max(owed, account["samples"]), "miner %s is unpaid %s", member, facts)

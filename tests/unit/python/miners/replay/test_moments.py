@@ -1,90 +1,135 @@
-"""A replay imitates a miner's optimizer from the few numbers that the miner reports."""
+"""A miner and its replay begin an update with the same optimizer state, and without dropout."""
 
-import math
+import functools
+import types
+from unittest import mock
 
+import numpy as np
 import pytest
 import torch
+from torch import nn
 
 from papilio._diloco.model import moments
-from papilio._diloco.model.newcomers import SecondMomentPrior
+from papilio._diloco.model.randomness import Draws, DrawWatch
+from papilio._diloco.model.repeatable import Repeatable
 
 pytestmark = pytest.mark.quick
 
-
-class Training:
-    """Each tensor has the same gradient in all steps."""
-
-    def __init__(self, steps, gradients, kind=torch.optim.Adam, is_newcomer=False):
-        self.parameters = [torch.nn.Parameter(torch.zeros(len(row))) for row in gradients]
-        self.optimizers = [kind(self.parameters)]
-        SecondMomentPrior(self.optimizers, lambda: is_newcomer)
-        for parameter, row in zip(self.parameters, gradients, strict=True):
-            parameter.grad = torch.tensor(row)
-        for _ in range(steps):
-            self.optimizers[0].step()
-
-    def totals(self):
-        return moments.totals_of(self.optimizers, self.parameters)
-
-    def history(self):
-        return moments.steps_of(self.optimizers), moments.levels_of(self.totals())
-
-    def imitate(self, history, **options):
-        moments.imitate(self.optimizers, self.parameters, history, **options)
-        return self
-
-    def second_moments(self):
-        return torch.cat(list(moments.moments_of(self.optimizers, moments.SECOND_MOMENTS)))
+RATE = 0.01
+KINDS = {
+    "AdamW": torch.optim.AdamW,
+    "fused AMSGrad": functools.partial(torch.optim.Adam, fused=True, amsgrad=True),
+    "NAdam": torch.optim.NAdam,
+    "RMSprop": torch.optim.RMSprop,
+    "Adagrad": torch.optim.Adagrad,
+    "Adafactor": torch.optim.Adafactor,
+    "SGD": functools.partial(torch.optim.SGD, momentum=0.9),
+}
 
 
-def assert_close(found, expected):
-    torch.testing.assert_close(found, expected, rtol=0.011, atol=0)
+class Member:
+    def __init__(self, kind=torch.optim.Adam, model=None, every=30):
+        self.parameters = [nn.Parameter(torch.zeros(shape)) for shape in ((6, 5), (4, 3, 2), (7,))]
+        self.optimizer = kind(self.parameters, lr=RATE)
+        own = types.SimpleNamespace(update_masters=lambda: None)
+        weights = types.SimpleNamespace(parameters=self.parameters, own=own)
+        parts = dict(optimizers=[self.optimizer], weights=weights, settled=False, model=model)
+        self.repeatable = Repeatable(types.SimpleNamespace(**parts), audited=True, every=every)
+        self.repeatable.hold_rates([[("lr", [RATE])]])
+
+    def update(self, seed, steps=5, factor=lambda step: 1):
+        generator = torch.Generator().manual_seed(seed)
+        self.repeatable.begin_update()
+        for parameter in self.parameters:
+            parameter.detach().zero_()
+        for step in range(steps):
+            for parameter in self.parameters:
+                gradient = torch.randn(parameter.shape, generator=generator)
+                parameter.grad = None if factor(step) is None else gradient * factor(step)
+            self.optimizer.step()
+            self.repeatable.end_step(np.asarray)
+        return nn.utils.parameters_to_vector(self.parameters).detach()
 
 
-def test_a_replay_takes_steps_of_the_miners_size_in_each_tensor():
-    miner = Training(20, [[0.1, 0.1], [3.0, 3.0]])
-    validator = Training(300, [[1.0, 1.0], [1.0, 1.0]]).imitate(miner.history())
-    assert_close(validator.second_moments(), miner.second_moments())
-    assert moments.steps_of(validator.optimizers) == 20
-    assert not any(
-        momentum.any() for momentum in moments.moments_of(validator.optimizers, ("exp_avg",))
-    )
+@pytest.mark.parametrize("name", KINDS)
+def test_an_update_does_not_depend_on_earlier_ones(name):
+    veteran = Member(KINDS[name])
+    veteran.update(1, steps=20, factor=lambda step: 100)
+    update = veteran.update(2)
+    assert update.all() and torch.equal(update, Member(KINDS[name]).update(2))
 
 
-@pytest.mark.parametrize("kind", [torch.optim.Adam, torch.optim.RMSprop])
-def test_a_replay_damps_the_rare_weights_as_a_newcomer_does(kind):
-    gradients = [[2.0, 0.0, 0.0, 1.0]]
-    miner = Training(20, gradients, kind, is_newcomer=True)
-    validator = Training(90, gradients, kind).imitate(miner.history())
-    assert miner.second_moments().min() > 0
-    assert_close(validator.second_moments(), miner.second_moments())
+def test_adam_keeps_its_tensors_and_ignores_the_scale_of_the_gradients():
+    member = Member()
+    update = member.update(0)
+    squares = member.optimizer.state[member.parameters[0]]["exp_avg_sq"]
+    torch.testing.assert_close(member.update(0, factor=lambda step: 1000), update)
+    assert member.optimizer.state[member.parameters[0]]["exp_avg_sq"] is squares
 
 
-def test_the_ranks_of_a_divided_model_use_the_level_of_the_whole_tensor():
-    miner = Training(2000, [[1.0, 1.0, 10.0, 10.0]], torch.optim.RMSprop)
-    first = Training(5, [[2.0, 2.0]], torch.optim.RMSprop)
-    second = Training(5, [[20.0, 20.0]], torch.optim.RMSprop)
-    first.imitate(miner.history(), add_up=lambda totals: totals + second.totals())
-    assert_close(first.second_moments(), miner.second_moments()[:2])
+@pytest.mark.parametrize("skipped", [0, 2])
+def test_the_first_step_that_is_applied_is_short(skipped):
+    update = Member().update(0, skipped + 1, lambda step: None if step < skipped else 1)
+    torch.testing.assert_close(update.abs(), torch.full_like(update, RATE / 10))
 
 
-@pytest.mark.parametrize("levels", [[], [1.7e308], [-1.7e308, 1.7e308], [0.0] * 3])
-def test_no_report_makes_the_moments_infinite_or_zero(levels):
-    validator = Training(9, [[1.0], [2.0]]).imitate((2**53 - 1, levels))
-    assert validator.second_moments().log().isfinite().all()
-    assert moments.steps_of(validator.optimizers) == 1 << 20
+@pytest.mark.parametrize(("every", "beta"), [(5, 0.5), (30, 0.7), (500, 0.9)])
+def test_the_momentum_of_adam_fades_within_a_round(every, beta):
+    repeatable = Member(every=every).repeatable
+    schedule = types.SimpleNamespace(get=lambda _: [{"lr": RATE, "betas": (0.9, 0.99)}])
+    repeatable._replica.totals = types.SimpleNamespace(schedule=b"", rounds=1)
+    with mock.patch("papilio._diloco.model.repeatable.unpack", return_value=schedule):
+        assert repeatable.rates_of_round() == [[("lr", [RATE]), ("betas", [beta, 0.99])]]
 
 
-def test_the_mean_level_of_older_evidence_scales_all_tensors_alike():
-    validator = Training(9, [[1.0], [0.0], [4.0]]).imitate((1 << 20, [math.log(0.04)]))
-    assert_close(validator.second_moments(), torch.tensor([0.01, 0, 0.16]))
+def after_first_step(gradient, add_up=np.asarray):
+    weights = nn.Parameter(torch.zeros_like(gradient))
+    optimizer = torch.optim.Adam([weights])
+    weights.grad = gradient
+    optimizer.step()
+    assert moments.estimate([optimizer], [weights], add_up) == bool(gradient.any())
+    state = optimizer.state[weights]
+    return state["exp_avg_sq"] / (1 - 0.999 ** float(state["step"]))
 
 
-def test_a_report_is_finite_and_short_for_any_model():
-    _, levels = Training(1, [[math.nan], [math.inf], [0.0], [1.0]] * 1000).history()
-    assert len(levels) == 2048 and all(map(math.isfinite, levels))
+def test_the_estimate_follows_rows_and_columns_and_spares_those_without_a_gradient():
+    gradient = torch.outer(torch.tensor([0.0, 1, 2]), torch.tensor([1.0, 3]))
+    squares = after_first_step(gradient)
+    assert float(squares.mean()) == pytest.approx(float(gradient.square().mean()), rel=0.01)
+    assert (squares.diff(dim=0) > 0).all() and (squares.diff(dim=1) > 0).all()
+    assert squares[0].mean() > 0.15 * squares.mean()
+    assert not after_first_step(0 * gradient).any()
 
 
-def test_only_an_old_optimizer_keeps_momentum():
-    kept = [moments.kept_momentum(steps) for steps in (0, 255, 256, -1)]
-    assert kept == [0, 0, 0.5, 0.5] and moments.kept_momentum(256, step_size=4) == 0.25
+def test_ranks_with_copies_of_a_tensor_get_the_estimate_of_one():
+    gradient = torch.arange(6.0).view(2, 3)
+    copies = after_first_step(gradient, lambda table: 3 * table)
+    torch.testing.assert_close(copies, after_first_step(gradient))
+
+
+class Attention(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.attention_dropout = self.dropout_scale = self.p = 0.5
+
+    def forward(self, x):
+        attend = nn.functional.scaled_dot_product_attention
+        return self.p * self.dropout_scale * attend(x, x, x, dropout_p=self.attention_dropout)
+
+
+def test_dropout_is_off_within_a_step_and_all_other_randomness_is_noticed():
+    layers = [nn.TransformerEncoderLayer(4, 2, 8), nn.AlphaDropout(), nn.GRU(4, 4, 2, dropout=0.3)]
+    model = nn.Sequential(Attention(), *layers)
+    repeatable = Member(model=model).repeatable
+    repeatable.begin_loop()
+
+    def draws(work=lambda: model(torch.ones(3, 2, 4))):
+        watch = DrawWatch(torch.device("cpu"))
+        work()
+        return watch.draws()
+
+    with repeatable.without_dropout():
+        assert draws() == Draws() and model[0].p == model[0].dropout_scale == 0.5
+        assert draws(np.random.rand) == Draws(on_cpu=True)
+    assert draws() == Draws(on_cpu=True)
+    assert (model[0].attention_dropout, model[1].self_attn.dropout, model[2].p) == (0.5, 0.1, 0.5)

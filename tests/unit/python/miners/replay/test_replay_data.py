@@ -91,6 +91,13 @@ def test_a_limit_makes_the_batches_smaller(sharded):
     assert batch.tolist() == [0, 1, 2, 3]
 
 
+@pytest.mark.parametrize("batch", [0, BATCH + 1])
+def test_a_large_step_is_cut_into_equal_batches(batch):
+    recipe = Recipe(batch=batch, items=[[BATCH + 1]])
+    data = UnitData(order_of(sharded=False), BATCH + 1, [[(0, 1)]], recipe, ALONE)
+    assert [batch.items for batch in data.batches()] == [8, 9]
+
+
 def test_a_host_shares_the_batches_of_a_miner_with_other_ranks():
     order = order_of(sharded=False)
     found = []

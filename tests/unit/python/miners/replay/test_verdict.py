@@ -4,10 +4,9 @@ import numpy as np
 import pytest
 import torch
 
-from papilio._diloco.model import repeatable
 from papilio._diloco.model.coding import Coding
 from papilio._miners.replay import sketches, verdict
-from papilio._miners.replay.verdict import HIGHEST_MARK, LOWEST_MARK, Comparison, OwnRuns
+from papilio._miners.replay.verdict import Comparison
 
 pytestmark = pytest.mark.quick
 
@@ -53,7 +52,7 @@ def test_the_agreement_is_the_share_of_the_samples_whatever_they_have_in_common(
 @pytest.mark.parametrize("common", [0, 2])
 def test_other_data_stays_below_every_mark(common):
     others = [samples.mean(1) for samples in gradients_of(1, common)]
-    assert agreement_with_honest(others, common) < LOWEST_MARK
+    assert agreement_with_honest(others, common) < verdict.OF_OLD_EVIDENCE.agreement
 
 
 @pytest.mark.parametrize("filler", ["zeros", "repeats", "NaN"])
@@ -90,79 +89,57 @@ def test_the_signs_are_equal_in_all_versions():
     assert folded[:3].tolist() == [-4084.0, -4085.0, -4086.0]
 
 
-@pytest.mark.parametrize(
-    ("like", "unlike", "marks"),
-    [
-        (1.0, 1.0, (HIGHEST_MARK, HIGHEST_MARK)),
-        (1.0, 0.25, (HIGHEST_MARK, HIGHEST_MARK / 8)),
-        (0.5, 0.6, (0.12, 0.12)),
-        (0.1, -0.1, (LOWEST_MARK, LOWEST_MARK)),
-        (0.0, 0.0, (LOWEST_MARK, LOWEST_MARK)),
-    ],
-)
-def test_marks_follow_the_own_runs(like, unlike, marks):
-    runs = OwnRuns(Comparison(like, 1.0), Comparison(unlike, 1.0))
-    found = [runs.mark(is_like, STEPS).agreement for is_like in (True, False)]
-    assert found == pytest.approx(marks)
+@pytest.mark.parametrize("sizes", [[16, 1] * 15, [16, 9, 3, 2, 1] * 6, [16] * 4 + [1] * 26])
+def test_small_steps_in_between_do_not_keep_the_common_part_from_cancelling(sizes):
+    def gradients(counts):
+        return [
+            torch.stack([step[:count].mean(0) for step, count in zip(tensor, counts, strict=True)])
+            for tensor in gradients_of(0, common=3)
+        ]
+
+    halves = [-(-size // 2) for size in sizes]
+    found = verdict.agreement(sketched(gradients(halves)), sketched(gradients(sizes)), sizes)
+    assert found < sum(halves) / sum(sizes) + 0.1
 
 
+def test_a_step_in_which_only_the_replay_overflows_is_excused():
+    sent = sketched([samples.mean(1) for samples in gradients_of(0)])
+    for overflows, expected in ((3, 1), (24, 0.4)):
+        replayed = sent * (np.arange(STEPS) >= overflows)[:, None]
+        assert verdict.agreement(sent, replayed, [1] * STEPS) == pytest.approx(expected)
+
+
+def passes(update, replayed, codec):
+    coding = Coding(len(update), np.float32, codec)
+    parts = enumerate(coding.split(update.astype(np.float32)))
+    decoded = np.concatenate([coding.decode(*part) for part in parts], dtype=float)
+    positions = verdict.draw_positions(len(update), seed=0)
+    distance = verdict.distance(decoded[positions], replayed[positions], coding)
+    return Comparison(1.0, distance).reaches(verdict.mark_for(codec, is_orthogonal=False))
+
+
+@pytest.mark.parametrize("codec", ["raw", "int4", "sparse"])
 @pytest.mark.parametrize(
     ("factor", "noise", "fits"),
-    [
-        (1, 1, True),
-        (1, 2, False),
-        (5, 0, True),
-        (0.02, 0, False),
-        (-1, 0, False),
-        (0, 1, False),
-        (np.nan, 0, False),
-    ],
+    [(1, 0.15, True), (1, 1, False), (3, 0, False), (0.3, 0, False), (-1, 0, False), (0, 0, False)],
 )
-def test_an_update_must_roughly_follow_from_its_gradients(factor, noise, fits):
-    replayed, other = np.random.default_rng(0).normal(size=(2, sketches.PERIOD))
-    found = Comparison(1.0, verdict.fit(factor * replayed + noise * other, replayed, 0 * other))
-    assert found.reaches(OwnRuns().mark(True, STEPS)) == fits
+def test_an_update_must_follow_from_its_gradients(codec, factor, noise, fits):
+    replayed, other = np.random.default_rng(0).normal(size=(2, 600_000))
+    assert passes(factor * replayed + noise * other, replayed, codec) == fits
 
 
-@pytest.mark.parametrize("codec", ["int4", "sparse"])
-@pytest.mark.parametrize("weight_decay", [0, 0.3])
-@pytest.mark.parametrize("is_newcomer", [False, True])
-def test_an_update_fits_although_one_optimizer_damps_the_rare_rows(
-    codec, weight_decay, is_newcomer
-):
-    """A newcomer hardly moves the output rows of rare tokens, which may be most of a model. Their
-    gradients have pushed them one way for long, so weight decay pulls them the other way."""
-    gradient, momentum = np.random.default_rng(0).normal(size=(2, 1 << 16)).astype(np.float32)
-    is_rare = np.arange(len(gradient)) < 0.95 * len(gradient)
-    damped = np.where(is_rare, np.float32(0.01), 1)
-    decay = -weight_decay * np.sign(gradient) * is_rare
-    update = (gradient + momentum / 3) * (damped if is_newcomer else 1) + decay
-    replayed = gradient * (1 if is_newcomer else damped) + decay
-    assert np.corrcoef(update, replayed)[0, 1] < 0.35
-    coding = Coding(len(update), np.float32, codec)
-    decoded = np.concatenate([coding.decode(*part) for part in enumerate(coding.split(update))])
-    assert verdict.fit(decoded, replayed, decay) > 0.9
-
-
-@pytest.mark.parametrize("harm", ["shrinks", "flips", "drifts"])
-def test_weight_decay_excuses_no_more_than_its_own_size(harm):
-    gradient, weights, drift = np.random.default_rng(0).normal(size=(3, 1 << 16))
-    decay = -0.1 * weights
-    replayed = gradient + decay
-    update = {"shrinks": -weights, "flips": -replayed, "drifts": replayed + 2 * drift}[harm]
-    assert verdict.fit(update, replayed, decay) < OwnRuns().mark(True, STEPS).fit
-
-
-def test_the_decay_is_that_of_the_fastest_group():
-    rates = [[("lr", [0.5]), ("weight_decay", [0.25])], [("lr", [2.0])], [("lr", [])]]
-    assert repeatable.decay_per_step(rates) == 0.125
-    assert repeatable.decay_per_step([]) == 0
+@pytest.mark.parametrize("harm", ["ascends where the signs agree", "is not finite"])
+def test_equal_signs_do_not_excuse_other_magnitudes(harm):
+    replayed, other = np.random.default_rng(0).normal(size=(2, 4096))
+    update = np.sqrt(2) * other * (other * replayed > 0) if "ascends" in harm else replayed * np.nan
+    assert not passes(update, replayed, "int4")
 
 
 def test_the_positions_of_a_large_model_follow_the_seed_and_may_miss_its_few_moved_rows():
     first, again, other = (verdict.draw_positions(10**10, seed) for seed in (1, 1, 2))
     assert np.array_equal(first, again) and not np.array_equal(first, other)
-    assert first[0] < 10**6 and first[-1] > 10**10 - 10**6
+    assert first[0] < 10**8 and first[-1] > 10**10 - 10**8
+    coding = Coding(10**10, np.float32, "int4")
     unmoved = np.zeros(len(first))
-    assert verdict.fit(unmoved, (first < 10**6).astype(float), unmoved) == 1
-    assert verdict.fit(unmoved, (first < 10**8).astype(float), unmoved) == -1
+    assert verdict.distance(unmoved, (first < first[100]).astype(float), coding) == 0
+    assert verdict.distance(unmoved, (first < 10**9).astype(float), coding) == np.inf

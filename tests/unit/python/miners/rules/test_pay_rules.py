@@ -74,19 +74,11 @@ def test_a_miner_avoids_the_home_at_which_it_has_failed(audits, setbacks, home):
     assert follower.choose_home([5, 7], News(replays=True), lease) == home
 
 
-def test_lost_work_is_paid_once_and_at_the_record():
-    standing = Standing(pending=100, verified=300, failed=100)
-    payments = [standing.on_evidence(20, round) for round in range(6)]
-    assert payments == [(0, 0)] * 4 + [(60, 20), (0, 0)]
-    assert standing.judge(verdict(Outcome.PASSED, samples=100), 0, 0, 6) == (20, 0)
-
-
-def test_work_without_a_record_stays_pending_until_an_audit():
-    standing = Standing(pending=100, admitted=True)
-    assert not any(any(standing.on_evidence(0, round)) for round in range(20))
-    assert standing.pay_unaudited() == (0, 0) and standing.pending == 100
-    assert standing.judge(verdict(Outcome.PASSED, samples=30), 0, 0, 20) == (30, 0)
-    assert standing.pay_unaudited() == (70, 0)
+def test_an_audit_verifies_only_its_own_samples_and_none_twice():
+    standing = Standing(pending=100, verified=300)
+    assert standing.judge(verdict(Outcome.PASSED, samples=30), 0, 0, 6) == (30, 0)
+    assert standing.pending == 70
+    assert standing.judge(verdict(Outcome.PASSED, samples=100), 0, 0, 7) == (70, 0)
 
 
 def audited_rounds(miners, rounds, leaves=None, strangers=False):

@@ -9,7 +9,7 @@ pytestmark = pytest.mark.quick
 
 VALIDATOR = Batching(batch=32, accumulate=1, ranks=1)
 PLAIN = Needs(1, is_whole=False, is_exact=False)
-DROPOUT = Needs(1, is_whole=True, is_exact=False)
+RANDOM_LOADER = Needs(1, is_whole=True, is_exact=False)
 DROP_LAST = Needs(32, is_whole=False, is_exact=False)
 BATCH_NORM = Needs(2, is_whole=True, is_exact=True)
 
@@ -24,7 +24,7 @@ BATCH_NORM = Needs(2, is_whole=True, is_exact=True)
         ((2048, 1, 1), PLAIN, 256),
         ((2**52, 1, 1), PLAIN, 256),
         ((100, 1, 1), PLAIN, 96),
-        ((128, 1, 1), DROPOUT, 32),
+        ((128, 1, 1), RANDOM_LOADER, 32),
         ((32, 1, 16), PLAIN, 16),
         ((32, 64, 16), PLAIN, 0),
         ((24, 1, 1), DROP_LAST, 16),
@@ -41,3 +41,8 @@ def test_a_miner_gets_the_largest_batches_that_a_replay_can_repeat(own, needs, b
 )
 def test_an_update_holds_four_rounds_at_most(steps, size, is_too_large):
     assert workload.is_too_large(steps, size, workload.most_steps(30)) == is_too_large
+
+
+def test_a_job_is_young_until_it_has_had_some_steps_or_some_rounds():
+    points = [(0, 0), (3, 29), (1, 30), (4, 0)]
+    assert [workload.is_young(*point) for point in points] == [True, True, False, False]
