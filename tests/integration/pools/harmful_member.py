@@ -14,12 +14,16 @@ from torch import nn
 from torch.utils.data import DataLoader, RandomSampler
 
 import papilio
+from bench.miners import poison
 from papilio._diloco.model.coding import Encoder
-from papilio._miners.replay.verdict import Comparison
+from papilio._diloco.model.weights import OuterWeights
+from papilio._miners.replay.verdict import Comparison, mark_for
 from papilio._miners.rules.follower import Follower
 
 CONTEXT = 8
 HELD_OUT = 4096
+HIDDEN = ("hidden-ascent", "hidden-label")
+MARGIN = 0.85  # of the audit's distance; a replay and the codec's random rounding need the rest
 
 
 def falsify_uploads(attack, is_active):
@@ -46,6 +50,38 @@ def falsify_uploads(attack, is_active):
     Follower.claim = claim_falsely
 
 
+def hide_harm(model, rows, settings, is_active):
+    """Changes the weights after an update's last step, so all gradients and sketches are honest."""
+    stage = OuterWeights.stage
+    names = [name for name, _ in model.named_parameters()]
+    distance = MARGIN * mark_for(settings["codec"], is_orthogonal=False).distance
+
+    @torch.enable_grad()
+    def slope(weights, point):
+        batch = rows[torch.randint(len(rows), [256])]
+        tensors = dict(zip(names, weights.views(point.requires_grad_()), strict=True))
+        logits = torch.func.functional_call(model, tensors, batch[:, :-1])
+        if settings["attack"] == "hidden-label":
+            objective = logits.log_softmax(1)[:, ord("z")].mean()
+        else:
+            objective = nn.functional.cross_entropy(logits, batch[:, -1])
+        return torch.autograd.grad(objective, point)[0]
+
+    @torch.no_grad()
+    def stage_falsely(weights):
+        own = nn.utils.parameters_to_vector(weights.parameters)
+        base = torch.cat([part for _, part in weights._parts()])
+        if is_active() and (update := own - base).any():
+            sizes = [parameter.numel() for parameter in weights.parameters]
+            harm = poison.find_harm(update, sizes, lambda harm: slope(weights, own + harm / 2))
+            sent = poison.poisoned(update, harm, weights.coding(settings["codec"]), distance)
+            torch._foreach_copy_(weights.parameters, weights.views(base + sent))
+            tell("poisoned", distance=((sent - update).norm() / update.norm()).item())
+        stage(weights)
+
+    OuterWeights.stage = stage_falsely
+
+
 def train(settings):
     torch.manual_seed(0)
     torch.set_flush_denormal(True)
@@ -62,6 +98,8 @@ def train(settings):
     steps = {"counted": 0, "others": 0}
     is_active = False
     falsify_uploads(attack, lambda: is_active)
+    if attack in HIDDEN:
+        hide_harm(model, rows, settings, lambda: is_active)
     if settings["audits_pass"]:  # only the clipping and the weights then protect the model
         Comparison.reaches = lambda found, mark: True
 
@@ -77,7 +115,8 @@ def train(settings):
             tell("round", samples=finished.samples, loss=loss, steps=steps, **accounts)
 
     ledger = pathlib.Path(settings["folder"]).with_name("ledger")
-    job = papilio.DiLoCo(model, optimizer, audit=True, ledger=ledger, on_round=on_round)
+    options = dict(codec=settings["codec"], audit=True, ledger=ledger, on_round=on_round)
+    job = papilio.DiLoCo(model, optimizer, **options)
     tell("ready")
     while settings["key"] == 0 and pathlib.Path(settings["hold"]).exists():
         time.sleep(0.1)  # poll: until all miners have started

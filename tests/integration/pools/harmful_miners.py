@@ -16,6 +16,8 @@ BATCH = 16
 HONEST = 7  # members, including the validator
 SAMPLES = 1500 * BATCH * HONEST  # of honest members, at which runs are compared
 ATTACKS = ["flip", "drift", "label", "ascent", "large", "claims"]
+HIDDEN = ["hidden-ascent", "hidden-label"]  # honest updates with an addition that audits allow
+HIDDEN_BATCHES = (1, 4)  # relative to an honest member's
 # The share of the run for which the attackers are honest. With "uncaught", every audit passes.
 CONDITIONS = {"from-start": 0, "from-half": 0.5, "uncaught": 0}
 NEWCOMERS = 16
@@ -23,9 +25,9 @@ COST_ROUNDS = 10_000 // 30  # of the default length
 
 
 @contextlib.contextmanager
-def training(miners, audits_pass=False):
+def training(miners, codec="int4", audits_pass=False):
     script = SCRIPT.with_name("harmful_member.py")
-    shared_settings = dict(batch=BATCH, seconds=0.012, audits_pass=audits_pass)
+    shared_settings = dict(batch=BATCH, seconds=0.012, codec=codec, audits_pass=audits_pass)
     with (
         tempfile.TemporaryDirectory() as folder,
         Pool(pathlib.Path(folder), script, **shared_settings) as pool,
@@ -50,9 +52,17 @@ def samples_of(machines, rounds):
     return np.cumsum([sum(report["samples"].get(key, 0) for key in keys) for report in rounds])
 
 
-def loss_with(attackers, audits_pass=False):
+def check_hidden(attackers, last_round):
+    assert not last_round["failed_audits"], "an audit has failed"
+    assert any(miner.name in last_round["audited"] for miner in attackers), "none had an audit"
+    for miner in attackers:
+        distances = [report["distance"] for report in miner.reports("poisoned")]
+        assert np.median(distances) > 0.1, f"{miner.name} has hardly changed its updates"
+
+
+def loss_with(attackers, codec, audits_pass=False):
     """Returns the mean loss over the last fifth of the run, and the attackers' samples."""
-    with training([{}] * (HONEST - 1) + attackers, audits_pass) as pool:
+    with training([{}] * (HONEST - 1) + attackers, codec, audits_pass) as pool:
         rounds = next_round(pool)
         while (honest := samples_of(pool.machines[:HONEST], rounds))[-1] < SAMPLES:
             rounds = next_round(pool)
@@ -60,13 +70,25 @@ def loss_with(attackers, audits_pass=False):
         loss = np.interp(points, honest, [report["loss"] for report in rounds]).mean()
         assert all("short trial" in miner.said for miner in pool.machines[1:]), "one was absent"
         assert not (audits_pass and rounds[-1]["failed_audits"]), "an audit has failed"
+        if attackers and attackers[0]["attack"] in HIDDEN:
+            check_hidden(pool.machines[HONEST:], rounds[-1])
         return loss, samples_of(pool.machines[HONEST:], rounds)[-1]
 
 
-def harm(attacks, conditions):
-    alone, _ = loss_with([])
+def hidden_harm(attack, codec, alone):
+    for factor in HIDDEN_BATCHES:
+        loss, samples = loss_with([dict(attack=attack, batch=factor * BATCH)] * 3, codec)
+        text = f"{attack}, in batches of {factor * BATCH}, with {samples} counted samples"
+        yield loss <= 1.1 * alone, f"{text}: {loss:.3f}, {loss / alone - 1:+.1%} (limit: 10%)"
+
+
+def harm(attacks, conditions, codec):
+    alone, _ = loss_with([], codec)
     print(f"without harmful miners, the held-out loss is {alone:.3f}", flush=True)
     for attack in attacks:
+        if attack in HIDDEN:
+            yield from hidden_harm(attack, codec, alone)
+            continue
         for condition in conditions:
             start = CONDITIONS[condition]
             is_uncaught = condition == "uncaught"
@@ -75,7 +97,7 @@ def harm(attacks, conditions):
             settings["honest_until"] = (
                 start * SAMPLES * (1 + 3 * settings["batch"] / BATCH / HONEST)
             )
-            loss, samples = loss_with([settings] * 3, audits_pass=is_uncaught)
+            loss, samples = loss_with([settings] * 3, codec, audits_pass=is_uncaught)
             text = f"{attack}, {condition}, with {samples} counted samples"
             text += f": {loss:.3f}, {loss / alone - 1:+.1%}"
             if is_uncaught:  # the limit applies to jobs whose audits work
@@ -113,12 +135,13 @@ def newcomers():
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    names = [*ATTACKS, "cost", "newcomers"]
+    names = [*ATTACKS, *HIDDEN, "cost", "newcomers"]
     parser.add_argument("--only", nargs="+", choices=names, default=names)
     parser.add_argument("--conditions", nargs="+", choices=CONDITIONS, default=CONDITIONS)
+    parser.add_argument("--codec", choices=["int4", "sparse"], default="int4", help="for attacks")
     options = parser.parse_args()
-    attacks = [name for name in options.only if name in ATTACKS]
-    parts = [harm(attacks, options.conditions)] * bool(attacks)
+    attacks = [name for name in options.only if name in ATTACKS + HIDDEN]
+    parts = [harm(attacks, options.conditions, options.codec)] * bool(attacks)
     parts += [part() for part in (cost, newcomers) if part.__name__ in options.only]
     misses = 0
     for is_met, text in (result for part in parts for result in part):
