@@ -59,7 +59,7 @@ def optimizers_have_nan(optimizers: Iterable) -> bool:
 
 
 def buffers_have_nan(model: torch.nn.Module) -> bool:
-    return have_nan(model.buffers())
+    return have_nan(buffer for _, buffer in model.named_buffers())
 
 
 def reset_ruined_statistics(model: torch.nn.Module) -> bool:
