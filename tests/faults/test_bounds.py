@@ -91,7 +91,7 @@ def test_the_table_goes_into_the_page(bounds, promise, tmp_path, capsys):
     page.write_text(f"before\n{bounds.BEGIN}\nold\n{bounds.END}\nafter\n")
     assert bounds.main(["--output-dir", str(tmp_path), "--docs", str(page)]) == 0
     lines = page.read_text().splitlines()
-    assert "| fake | time | 2 ms | at most 3 ms | ok |  |" in lines
+    assert "| fake | time | 2 ms | 3 ms |  |" in lines
     assert lines[0] == "before" and lines[-1] == "after" and "old" not in lines
 
 

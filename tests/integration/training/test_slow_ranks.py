@@ -74,7 +74,7 @@ result = [seen, [size for size, _ in itertools.groupby(sizes)]]
         results = ranks.run(PREAMBLE + source)
         assert sorted(sample for seen, _ in results for sample in seen) == list(range(240))
         assert results[0][1] == [4, 3, 4]
-        await_line(ranks[0], "rank 1 is left out")
+        await_line(ranks[0], "rank 1 is evicted for now")
 
 
 def test_a_rank_that_returns_in_a_later_epoch_moves_to_that_epoch(tmp_path):
