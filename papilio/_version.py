@@ -1,6 +1,6 @@
 """The version of Papilio. setup.py, CMakeLists.txt and the release workflow read it from here."""
 
-VERSION = "0.2.0"
+VERSION = "0.3.0"
 
 # The refusal of a peer that speaks another protocol. Peers do not send their own release number.
 INSTALL_THIS = f"the job runs another version; install the job's version, papilio {VERSION}"
