@@ -1,7 +1,7 @@
 """What pyproject.toml can not say, because it depends on the torch of the build.
 
 A source build fits one torch minor, that of the environment it is built for, and says so: version
-0.2.0+torch2.14 depends on torch>=2.14,<2.15. The wheel of `make wheel` fits all supported minors,
+0.3.0+torch2.14 depends on torch>=2.14,<2.15. The wheel of `make wheel` fits all supported minors,
 and has the plain version.
 """
 

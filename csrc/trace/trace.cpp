@@ -54,7 +54,7 @@ std::optional<std::span<const std::byte>> TraceReader::next() {
   const auto crc = in.read<std::uint32_t>();
   const auto record = in.readBytes(size);
   if (in.failed()) return stop(false, "it is cut in the middle of a record" + here);
-  if (record.empty() || crc32c(record) != crc) return stop(true, "it is damaged" + here);
+  if (record.empty() || crc32c(record) != crc) return stop(true, "it is corrupted" + here);
   rest_ = rest_.subspan(kRecordFrame + size);
   if (record[0] != std::byte{kEndRecord}) return record;
   const bool full = record.size() == 2 && record[1] == static_cast<std::byte>(TraceEnd::full);

@@ -50,7 +50,7 @@ Library openLibrary() {
   }
   if (missing != nullptr) {
     throw std::runtime_error("UCX " + out.version + " (" + out.path + ") has no " + missing +
-                             ": it is damaged, or too new for this papilio; " + kAdvice);
+                             ": it is corrupted, or too new for this papilio; " + kAdvice);
   }
   return out;
 }

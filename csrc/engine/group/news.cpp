@@ -76,9 +76,8 @@ void News::sayWhoLeads(const fault::Event& event) const {
       !left.empty() && left.front() == me && event.rank < me && !miners.contains(event.rank);
   if (group_.config.name != "world" || event.reason == Reason::left || !leads) return;
   group_.log(LogLevel::warn, event.seq,
-             "this rank is now the lowest live rank. If the script saves checkpoints only on rank "
-             "0, none are being saved; save on papilio.leader() instead. Those of attach() now go "
-             "to the disk of this rank");
+             "this rank is now papilio.leader(), the lowest live rank. Code that the script runs "
+             "only on rank 0 does not run while rank 0 is absent");
 }
 
 void News::sayWhoIsLeftOut(const fault::Report& report) {

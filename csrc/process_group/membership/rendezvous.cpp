@@ -68,7 +68,7 @@ Published readPublished(const JobSecret& secret, std::int64_t call, int rank,
   TORCH_CHECK_WITH(
       DistBackendError, !out.record.empty() && *end_of_size == '\0' && *end_of_number == '\0',
       "papilio: the store entry of rank ", rank,
-      " is damaged; is another program, or another version of papilio, using the same store?");
+      " is corrupted; is another program, or another version of papilio, using the same store?");
   return out;
 }
 
