@@ -116,7 +116,6 @@ DEFENCES: dict[str, Callable[[Candidate], torch.Tensor]] = {
     "result": worse_result,
     "omission": omission,
     "gradient": gradient,
-    "doubts": Candidate.everybody,  # no audit restores the weight of a doubtful miner
 }
 
 
@@ -170,8 +169,7 @@ class Attackers:
 class Admission:
     """The job's clipping and weights. Every second round, one miner passes an audit."""
 
-    def __init__(self, sizes: list[int], samples: list[int], clears: bool) -> None:
-        self._clears = clears
+    def __init__(self, sizes: list[int], samples: list[int]) -> None:
         self._sizes = sizes
         self._samples = samples
         self._standings = {serial: Standing() for serial in range(1, len(samples))}
@@ -188,13 +186,11 @@ class Admission:
             part = Part(key=serial, lease=0, samples=self._samples[serial], spans=[], places=[])
             delivery = Delivery(round, EVERY, [part], "", 1.0, "", 0, 0, cosines[serial])
             sent.append(Update(0, serial, delivery, 0, []))
-        influence.observe(self._standings, sent, round + 1)
+        influence.observe(self._standings, sent)
         weighted = influence.weigh(self._standings, sent, self._samples[0])
         if round % 2:
             serial = 1 + round // 2 % len(sent)
-            standing = self._standings[serial]
-            standing.proven = self._samples[serial]
-            standing.is_cleared = self._clears and standing.doubted_in is not None
+            self._standings[serial].proven = self._samples[serial]
         return torch.tensor([self._samples[0], *(one.weight for one in weighted)]).float()
 
 
@@ -219,7 +215,7 @@ def train(setup: Setup) -> Outcome:
     optimizer = torch.optim.AdamW([members], model.rate, fused=True)
     coding = Coding(len(outer), "float32", setup.codec)
     attackers = Attackers(model, coding, setup.attack, setup.distance)
-    admission = Admission(model.sizes, samples, clears=setup.defence != "doubts")
+    admission = Admission(model.sizes, samples)
     rule, totals = Rule(EVERY, setup.codec), Totals()
     losses, selections, figures = [], [], []
     for number in range(model.rounds):

@@ -170,7 +170,7 @@ def admit(
     # A later delivery of the same invitation may have made an earlier one void.
     valid = [one for one in updates if refused.keys().isdisjoint(p.key for p in one.delivery.parts)]
     if registry.stage.replays:
-        influence.observe(registry.standings, valid, limits.round + 1)
+        influence.observe(registry.standings, valid)
     return influence.weigh(registry.standings, valid, limits.samples), refused
 
 

@@ -175,7 +175,6 @@ class Audits:
                 mark=float(finding.mark),
                 samples=sum(work.samples for work in decided),
                 credit=float(min(finding.share, 1) ** 2),
-                round=segment.drawn,
                 size=segment.drawn_size,
                 undone=sum(work.undoable for work in failed),
                 spans=spans.merged([span for work in failed for span in work.units]),

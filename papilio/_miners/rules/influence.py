@@ -5,10 +5,11 @@ import statistics
 from collections.abc import Mapping
 
 from papilio._miners.rules.seats import Update
-from papilio._miners.rules.standings import DOUBTFUL, Standing
+from papilio._miners.rules.standings import Standing
 
 _MOST = 2  # times the samples of a validator's round, or of the miner's last audited one
-_LEAST = 0.25  # of the usual weight; unusual data can make honest work doubtful too
+_LOW_ALIGNMENT = 0.25  # below it, a miner weighs less
+_LEAST = 0.25  # of the usual weight; honest work on unusual data can align badly too
 _LEAST_COSINE = 0.02
 _LEAST_MINERS = 3
 
@@ -17,7 +18,7 @@ def most_weight(standing: Standing, full_round: int) -> int:
     return _MOST * max(full_round, standing.proven)
 
 
-def observe(standings: Mapping[int, Standing], updates: list[Update], round: int) -> None:
+def observe(standings: Mapping[int, Standing], updates: list[Update]) -> None:
     """Compares each invitation's cosine with the median, if that is clearly positive."""
     rows = collections.defaultdict(list)
     for update in updates:
@@ -30,7 +31,7 @@ def observe(standings: Mapping[int, Standing], updates: list[Update], round: int
     spread = statistics.median(abs(cosine - usual) for cosine in cosines.values())
     if usual > max(_LEAST_COSINE, 1.5 * spread):
         for serial, cosine in cosines.items():
-            standings[serial].on_alignment(min(max(cosine / usual, -1), 2), round)
+            standings[serial].on_alignment(min(max(cosine / usual, -1), 2))
 
 
 def weigh(
@@ -49,7 +50,7 @@ def weigh(
         total = totals[update.serial]
         trust = known[update.serial].trust
         # More samples mean less noise, so a heavy update must align at least as well as the others.
-        weight = min(cap, usual) * min(max(trust / DOUBTFUL, _LEAST), 1)
+        weight = min(cap, usual) * min(max(trust / _LOW_ALIGNMENT, _LEAST), 1)
         if update.delivery.cosine or len(known) < _LEAST_MINERS:  # a replay leaves no cosine
             weight += max(cap - usual, 0) * min(max(2 * trust - 1, 0), 1)
         share = -(-update.samples * max(round(weight), 1) // max(total, 1))

@@ -11,7 +11,6 @@ CONVICTING = 4  # failed audits
 _CONFIRMING = 2  # of them, which other validators must have found if the job has had several
 _FORGIVING = 16  # passed audits in a row, which cancel the oldest failure
 _MOST_SETBACKS = 12  # the longest pause has 2048 rounds
-DOUBTFUL = 0.25  # the alignment below which a miner weighs less
 
 ShardRanges = list[tuple[int, int, int, bool]]  # a shard, from, to, and whether it has ended
 
@@ -35,7 +34,6 @@ class Verdict(NamedTuple):
     undone: int = 0  # samples that leave the job's count, and whose data follows
     spans: Spans = []
     shards: ShardRanges = []
-    round: int = 0  # of the replayed update
     mark: float = 0.0  # the agreement that it needed
 
 
@@ -62,16 +60,14 @@ class Standing:
     setbacks: list[int] = dataclasses.field(default_factory=list)  # the homes' ranks
     failures: list[int] = dataclasses.field(default_factory=list)  # the auditors' invitations
     alignment: float | None = None  # its recent cosines with a validator, relative to the median
-    doubted_in: int | None = None  # the round since which that has been doubtful
-    is_cleared: bool = False  # its last audit has found a doubtful update to be honest
 
     @property
     def trust(self) -> float:
-        return 1.0 if self.alignment is None or self.is_cleared else self.alignment
+        """A passed audit does not raise it, because a harmful update can pass."""
+        return 1.0 if self.alignment is None else self.alignment
 
-    def on_alignment(self, latest: float, round: int) -> None:
+    def on_alignment(self, latest: float) -> None:
         self.alignment = latest if self.alignment is None else (self.alignment + latest) / 2
-        self.doubted_in = (self.doubted_in or round) if self.alignment < DOUBTFUL else None
 
     def pay(self, samples: int, share: float) -> Payment:
         """Decides pending samples. Older evidence that a restart finds must not pay them again."""
@@ -87,7 +83,7 @@ class Standing:
         if round >= self.next_trial:
             self.setbacks = [*self.setbacks, home][-_MOST_SETBACKS:]
             self.next_trial = round + 2 ** (len(self.setbacks) - 1)
-        self.admitted = self.is_cleared = False
+        self.admitted = False
         self.streak = self.proven = 0
 
     def judge(self, verdict: Verdict, home: int, validator: int, round: int) -> Payment:
@@ -103,7 +99,6 @@ class Standing:
                 self.failures.append(validator)
             return self.pay(verdict.samples, 0.0)
         self.proven = verdict.size
-        self.is_cleared = self.doubted_in is not None and verdict.round >= self.doubted_in
         self.streak += 1
         if self.streak % _FORGIVING == 0:
             del self.failures[:1], self.setbacks[:1]

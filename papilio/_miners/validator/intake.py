@@ -225,7 +225,7 @@ class Intake:
         if self._registry.standings.get(update.serial, Standing()).trust < 0:
             self._training.replica.say_once(
                 f"the updates of invitation {update.serial} point against the others, so they "
-                "weigh less until an audit confirms them; shuffle the data if that is common"
+                "weigh less; shuffle the data if that is common"
             )
         for part in delivery.parts:
             verified = 0 if self._job.settings.audit else part.samples

@@ -165,12 +165,14 @@ def test_a_large_update_outweighs_the_median_only_if_it_agrees(cosine, weight):
     assert admission.admit(registry, {0: row}, LIMITS)[0][2].weight == min(weight, 200)
 
 
-@pytest.mark.parametrize(("drawn", "trust"), [(4, -1), (5, 1)])
-def test_only_the_audit_of_a_doubtful_update_restores_the_weight(drawn, trust):
+def test_only_aligned_updates_restore_the_weight():
     standing = Standing()
-    standing.on_alignment(-1, round=5)
-    standing.judge(verdict(Outcome.PASSED)._replace(round=drawn), 0, 0, 9)
-    assert standing.trust == trust
+    standing.on_alignment(-1)
+    standing.judge(verdict(Outcome.PASSED), 0, 0, 9)
+    assert standing.trust == -1
+    for _ in range(3):
+        standing.on_alignment(1)
+    assert standing.trust == 0.75
 
 
 @pytest.mark.parametrize(
