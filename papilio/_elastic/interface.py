@@ -79,8 +79,8 @@ def attach(
             tensors, such as ``mesh["replicate"]``, or a list with the ranks of each replica. With
             None, each rank is a replica, or each row of a 2-D mesh of ``fully_shard()``. A model
             that is divided among all ranks is one replica.
-        snapshots: whether a job with one replica keeps its latest steps in the memory of
-            ``papilio run --restarts``, so that a restart repeats at most two of them.
+        snapshots: whether a job with one replica and a ``checkpoint`` folder keeps its latest steps
+            in the memory of ``papilio run --restarts``, so that a restart repeats at most two.
 
     Raises ValueError for parallelism that does not fit ``replicas`` and for a group that is
     attached already, and CheckpointError if the newest checkpoint cannot be loaded.

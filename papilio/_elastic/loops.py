@@ -112,7 +112,6 @@ class SyncLoops:
             try:
                 if not outer:
                     training.prepare(before_step=True)
-                    self._job.snapshots.on_loop()
                     self._job.definition.begin_loop(name)
                     training.update_hooks()
                     training.stragglers.follow(self._job.replica.wrappers)

@@ -93,11 +93,11 @@ class SyncTraining:
                 "the number of optimizers": len(self._replica.optimizers),
                 "the continuous check": "on" if self.gradients.measures else "off",
             }
-        if job.snapshots.is_possible:
+        if job.checkpoints and job.snapshots.is_possible:
             job.definition.setup[Section.RULES]["snapshots"] = str(settings.snapshots)
         # A plain attach() in a cluster is no collective, and programs may rely on that.
         shared = (job.definition.invited, job.checkpoints, job.accounts, settings.compare, declared)
-        job.begin(waits=any(shared) or job.takes_snapshots)
+        job.begin(waits=any(shared))
         if declared and self.gradients.measures and job.membership.was_member:
             self._copies.begin()
         if self.validation and job.membership.was_member:

@@ -220,8 +220,6 @@ class Attachment:
 
     def close(self, well: bool = False) -> None:
         """Detaches, so that another model can be attached. ``well`` marks the job as finished."""
-        if sys.exc_info()[0] is None:
-            self._job.snapshots.discard_if_finished()
         self._closed = True
         self._training.close(well)
 
@@ -268,6 +266,5 @@ def stop() -> None:
     """At the interpreter's exit."""
     failed = hasattr(sys, "last_value")  # the exception that ended the script
     for attachment in Group.find_all(Attachment):
-        attachment._job.snapshots.close()  # keeps them, because another rank may still fail
         attachment.close(well=not failed)
         attachment._job.group.discard(Attachment)

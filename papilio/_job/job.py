@@ -457,6 +457,5 @@ class Job:
                 )
             time.sleep(POLL)
         membership.on_finished()
-        self.snapshots.on_finished()
         _notes.tell(_notes.Note.FINISHED)
         membership.publish_progress(self.position.epoch)

@@ -59,8 +59,6 @@ class Snapshots:
         self._cost: float | None = None  # of the running snapshot, unless it maps its memory
         self._step_began = 0.0
         self._has_had_time = True
-        self._has_looped = False
-        self._has_finished = False
         self._is_closed = False
 
     @property
@@ -80,16 +78,19 @@ class Snapshots:
     def begin(self) -> bool:
         """A collective. Returns whether the job has resumed from a snapshot."""
         membership, shelf = self._membership, self._shelf
+        if shelf is None:  # only a script that names a folder is prepared to resume at any step
+            self._stop("it has no checkpoint folder; pass checkpoint=FOLDER to attach()")
+            return False
         grant = _snapshot_memory.grant_for(membership.rank, membership.group.size)
         areas = None
         try:
-            areas = Areas(grant, self._identity()) if grant else None
+            areas = Areas(grant, self._identity(shelf)) if grant else None
         except OSError as error:
             self._explain(f"it cannot open the launcher's memory ({error}); use the same user")
         if not all(membership.gather(areas is not None).everyone.values()) or areas is None:
             return False
         self._areas = areas
-        choice = recovery.find(membership, areas, shelf.highest_number() if shelf else 0)
+        choice = recovery.find(membership, areas, shelf.highest_number())
         if choice is None:
             return False
         self._schedule = Schedule(choice)
@@ -104,12 +105,12 @@ class Snapshots:
             )
         return True
 
-    def _identity(self) -> int:
+    def _identity(self, shelf: Shelf) -> int:
         """A collective. A script may run several trainings, and start with another one after a
-        restart. A script that has loaded its own checkpoint has other optimizer settings."""
+        restart. The optimizer's settings are left out, because a schedule changes them."""
         settings = self._definition.setup[Section.SETTINGS]
         fixed = {name: text for name, text in settings.items() if " of group " not in name}
-        folder = str(self._shelf.folder) if self._shelf else ""
+        folder = str(shelf.folder)
         facts = [next(_jobs), self._membership.layout.replicas, sys.argv[1:], folder, fixed]
         own = zlib.crc32(json.dumps(facts).encode())
         return zlib.crc32(repr(self._membership.gather(own).everyone).encode())
@@ -119,7 +120,7 @@ class Snapshots:
 
     def _load(self, with_own_state: bool) -> None:
         replica, position = self._replica, self._position
-        assert self._resumed is not None
+        assert self._resumed is not None and self._shelf is not None
         before = dataclasses.replace(position)
         try:
             received = recovery.read(self._resumed, replica, self._parts())
@@ -138,7 +139,7 @@ class Snapshots:
             ) from error
         self._definition.adopt_checkpoint(before, is_resized=False)
         if position.pending:
-            complete = checkpoint_folder.complete_in(self._shelf.folder) if self._shelf else []
+            complete = checkpoint_folder.complete_in(self._shelf.folder)
             is_complete = position.pending in (path.name for path in complete)
             if all(self._membership.gather(is_complete).everyone.values()):
                 position.last_good = position.pending
@@ -148,27 +149,19 @@ class Snapshots:
 
     def on_prepared(self, has_late_state: bool, is_in_loop: bool) -> None:
         """A collective before the first step. Since ``attach()``, the script may have created more
-        state. Without a folder, it may also have loaded a checkpoint of its own, which is older."""
+        state."""
         if self._areas is None:
             return
         if not is_in_loop:
             return self._stop("the training does not begin in job.steps() or job.batches()")
         if (area := self._resumed) and area.label:
-            if any(self._membership.gather(has_late_state).everyone.values()) or not self._shelf:
+            if any(self._membership.gather(has_late_state).everyone.values()):
                 self._load(with_own_state=False)
             area.relabel(area.label._replace(tries=area.label.tries + 1))
         self._resumed = None
 
-    def on_loop(self) -> None:
-        """An outermost loop begins. The code between two loops would run again after a resume, and
-        only a script that names a checkpoint folder is prepared for that."""
-        if self._has_looped and self._areas and not self._shelf:
-            self._stop("it has begun a second loop; pass checkpoint=FOLDER if it can resume there")
-        self._has_looped = True
-        self._has_finished = False
-
     def _explain(self, why: str) -> None:
-        fallback = "the last checkpoint" if self._shelf else "step 0"
+        fallback = "the last checkpoint" if self._shelf else "where the script itself begins"
         self._replica.say_once(
             f"this job takes no snapshots, because {why}. A restart goes back to {fallback}"
         )
@@ -227,12 +220,6 @@ class Snapshots:
 
     def _examine(self, areas: Areas, size: int) -> Room:
         replica = self._replica
-        if not (self._shelf or replica.per_rank or self._position.seed is not None):
-            self._lack = (  # an iterator of the script would begin anew
-                "it does not know its position in the data; use job.batches(), pass the loader in "
-                "`local`, or pass checkpoint=FOLDER if the script can resume at any step"
-            )
-            return Room.NONE
         hooks = (state for wrapper in replica.wrappers for _, state in wrapper._comm_hooks)
         if any(map(ddp.values_of, hooks)):
             self._lack = "a communication hook of DDP has a state"
@@ -324,23 +311,11 @@ class Snapshots:
 
     # The end.
 
-    def on_finished(self) -> None:
-        """A loop has run to its end."""
-        self._has_finished = True
-
-    def discard_if_finished(self) -> None:
-        """The script goes on to another training, which must not take these snapshots for its."""
-        if self._areas and self._has_finished:
-            self._finish_threads()
-            self._areas.keep_only(set())
-
-    def _finish_threads(self) -> None:
+    def close(self) -> None:
+        """The snapshots stay, because another rank may still fail."""
         self._is_closed = True
         if self._capture:
             self._capture.thread.join(_LAST_WAIT)
         self._transfer.wait(_LAST_WAIT)
-
-    def close(self) -> None:
-        self._finish_threads()
         self._capture = None
         self._turn_off()

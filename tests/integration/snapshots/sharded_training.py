@@ -32,7 +32,7 @@ DEFAULTS = {
     "device": "cpu",
     "faults": [],
     "habit": "",
-    "options": {},
+    "options": {"checkpoint": "saved"},
     "memory": None,
     "wait": 0.0,
 }

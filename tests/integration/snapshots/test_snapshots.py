@@ -62,15 +62,14 @@ def _patience(_no_foreign_settings, monkeypatch):
 def test_a_kill_at_any_moment_costs_two_steps_at_most(layout, victim, device, tmp_path):
     with Run(tmp_path, layout=LAYOUTS[layout], device=device, faults=every_moment(victim)) as run:
         assert run.finish() == expected(run)
-        assert run.log.count("from a snapshot") >= 10 and max(run.repeated()) <= 2
+        assert run.log.count("from a snapshot") >= 9 and max(run.repeated()) <= 2
+        assert "resumes at step 42 from /" in run.log  # the end of the loop has a checkpoint
         assert "takes no snapshots" not in run.log and "outside optimizer.step()" not in run.log
 
 
 @pytest.mark.parametrize(
     ("layout", "device"),
-    tiers.cases(
-        [("fsdp_tp", "cpu"), ("fsdp_pp", "cpu"), ("fsdp", "cuda")], ci=[("fsdp_pp", "cpu")]
-    ),
+    tiers.cases([("fsdp_tp", "cpu"), ("fsdp_pp", "cpu"), ("fsdp", "cuda")]),
 )
 def test_other_layouts_resume_beside_checkpoints(layout, device, tmp_path):
     faults = [fault("backward", 17)]
@@ -156,7 +155,7 @@ def test_a_snapshot_that_keeps_crashing_gives_way_to_the_checkpoint(tmp_path):
 @pytest.mark.parametrize(("layout", "nodes"), [("fsdp", 1), ("pp", 2), ("fsdp_tp", 1)])
 def test_a_rank_that_hangs_exits_after_busy_timeout(layout, nodes, tmp_path, monkeypatch):
     monkeypatch.setenv("PAPILIO_PATIENCE", "5")
-    plan = {"faults": [fault("forward", 9, victim="hang")], "options": {"busy_timeout": 8}}
+    plan = {"faults": [fault("forward", 9, victim="hang")], "options": SAVES | {"busy_timeout": 8}}
     with Run(tmp_path, nodes, layout=LAYOUTS[layout], **plan) as run:
         assert run.finish() == expected(run)
         assert run.log.count(", so it exits") == 1 and "rank 1 has made no progress" in run.log
@@ -182,29 +181,29 @@ def test_without_snapshots_the_job_relies_on_its_checkpoints(reason, tmp_path):
         assert run.log.count("takes no snapshots, because they need") == starts
 
 
-OWN_ITERATOR = """
+OWN_COUNTER = """
 import os, signal, torch, torch.distributed as dist, papilio
 dist.init_process_group("papilio")
 model = torch.nn.Linear(1, 1, bias=False)
 torch.nn.init.zeros_(model.weight)
 optimizer = torch.optim.SGD(model.parameters(), 1.0, maximize=True)
 job = papilio.attach(model, optimizer)
-batches = iter(torch.arange(10.0).view(10, 1))
-for step in job.steps(10):
-    if step == 6 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+loader = torch.utils.data.DataLoader(torch.ones(10, 1))
+for count, batch in enumerate(job.batches(loader)):
+    if count == 6 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
         os.kill(os.getpid(), signal.SIGKILL)
     optimizer.zero_grad()
-    model(next(batches)).backward()
+    (count * model(batch)).backward()
     optimizer.step()
 print("weight", model.weight.item())
 """
 
 
-def test_a_script_with_its_own_iterator_and_no_folder_starts_anew(tmp_path):
-    (script := tmp_path / "train.py").write_text(OWN_ITERATOR)
+def test_a_script_with_its_own_counter_and_no_folder_starts_anew(tmp_path):
+    (script := tmp_path / "train.py").write_text(OWN_COUNTER)
     command = [sys.executable, "-m", "papilio.run", "--restarts=1", script]
     done = forked.run(command, capture_output=True, text=True, timeout=120)
-    assert "SIGKILL" in done.stderr and "does not know its position in the data" in done.stderr
+    assert "SIGKILL" in done.stderr and "it has no checkpoint folder" in done.stderr
     assert done.returncode == 0 and "weight 45.0" in done.stdout
 
 
