@@ -174,7 +174,7 @@ class Averaging:
         entries = self._membership.gather(own).validators
         if len({one.digest for one in entries.values()}) > 1:
             if not own.intact:
-                self._membership.say("this rank's outer weights are damaged; test its memory")
+                self._membership.say("this rank's outer weights are corrupted; test its memory")
             others = any(one.intact for one in entries.values())
             self._job.synchronize(not own.intact and others)
         return entries

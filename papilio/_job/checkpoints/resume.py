@@ -130,9 +130,9 @@ class Resume:
             )
         except Exception as error:
             return (
-                f"cannot resume from {path} ({type(error).__name__}: {error}). If it is damaged, "
-                "move it away to resume from the previous one; if it belongs to another training, "
-                "choose another folder"
+                f"cannot resume from {path} ({type(error).__name__}: {error}). If it is "
+                "corrupted, move it away to resume from the previous one; if it belongs to another "
+                "training, choose another folder"
             )
         edits.report(replica.say_once)
         self._definition.adopt_checkpoint(before, is_resized)

@@ -100,7 +100,7 @@ class Miner(MemberRole):
         if self._handoff.waits and lease and not lease.admitted:
             return "data for its trial, which it gets when the others can spare some"
         if self._handoff.waits:
-            return "the validators to deal it more data"
+            return "the validators to assign it more data"
         return "the next round" if self._handoff.miner.awaits and not self._overlap else ""
 
     def _check(self) -> None:

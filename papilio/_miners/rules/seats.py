@@ -9,7 +9,7 @@ from papilio._miners.rules.standings import ShardRanges, Verdict
 LATE = "its update has not arrived in time"
 NEWCOMER = "it has not passed its trial yet"
 ABSENT = "it is not connected"
-INVALID = "it has claimed data that it was not dealt"
+INVALID = "it has claimed data that it was not assigned"
 STALE = "it has trained on weights that are too old for an audit"
 MERGES = "it has not merged the results of the rounds as the job dictates"
 UNEVEN = "the steps of its update differ in size, although the data has not run out"

@@ -96,8 +96,8 @@ class Home(Miners):
     def begin(self, handoff: Handoff) -> None:
         if setup.manifest() and not handoff.data.deals:
             raise RuntimeError(
-                f"papilio: rank {self._job.group.rank} runs an open job, which must deal and audit "
-                "its volunteers' data; loop over job.batches(loader)"
+                f"papilio: rank {self._job.group.rank} runs an open job, which must assign and "
+                "audit its volunteers' data; loop over job.batches(loader)"
             )
         registry, self._handoff, self._gate.wake = self._registry, handoff, handoff.call
         if registry.stage.phase != Phase.TRAINS:  # or else this rank joins the rounds

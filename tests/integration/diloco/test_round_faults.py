@@ -125,7 +125,7 @@ result = [weights(model), counted(rounds, 2), job.states_received]
     [
         ("model.counts.data[5] = float('nan')", "its weights have NaN or Inf"),
         ("model.counts.data[5] = 500", "the check has excluded it"),
-        ("job._job.replica.weights.outer[0][5] = 1", "outer weights are damaged"),
+        ("job._job.replica.weights.outer[0][5] = 1", "outer weights are corrupted"),
     ],
 )
 def test_wrong_values_of_rank_0_never_reach_the_outer_weights(fault, line):
