@@ -134,9 +134,9 @@ class Summation:
         for number, term in enumerate(terms):
             if reference and term.content.norm:
                 growth = reference.growth(term.steps, every)
-                shrinking = min(1, growth * reference.norm / term.content.norm)
-                factors[number] *= shrinking
-                limits[number] = growth / shrinking * np.array(reference.largest)
+                size = term.content.norm / reference.norm
+                factors[number] *= min(1, growth * reference.norm / term.content.norm)
+                limits[number] = max(growth, size) * np.array(reference.largest)  # before shrinking
 
         def add_part(number: int, place: slice, part: bytes) -> None:
             add = self._coding.format.add

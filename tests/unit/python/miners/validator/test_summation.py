@@ -46,6 +46,10 @@ def test_no_claim_takes_an_update_beyond_the_validators_norm(added, sent, kept, 
     np.testing.assert_allclose(added(sent * OWN, steps), kept * OWN, rtol=1e-3)
 
 
+def test_an_update_without_steps_adds_nothing(added):
+    assert not added(OWN, steps=0).any()
+
+
 def test_an_update_cannot_spend_its_norm_on_small_or_frozen_tensors(added):
     np.testing.assert_allclose(added(progress(-5, 0, 5, 5)), progress(-0.1, 0, 0.2, 0), rtol=1e-6)
 
