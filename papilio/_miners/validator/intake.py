@@ -109,8 +109,8 @@ class Intake:
 
     @staticmethod
     def _delivery_of(upload: Upload, product: float | OSError, own_norm: float) -> Delivery:
-        delivery = upload.delivery()
-        if isinstance(product, OSError):
+        delivery, stored = upload.delivery(), upload.content.stored
+        if isinstance(product, OSError) or (stored and not stored.is_intact()):
             return delivery._replace(flaw=seats.UNREADABLE)
         if own_norm > 0 and upload.norm > 0 and math.isfinite(product):
             return delivery._replace(cosine=product / own_norm / upload.norm)

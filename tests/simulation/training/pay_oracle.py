@@ -191,11 +191,13 @@ class Oracle:
         paid = account["verified"]
         if self._plan.wrong_replayer is not None and account["failed audits"]:
             paid += account["failed"]
+        pending = account["samples"] - account["verified"] - account["failed"]
         if not self._can_audit_all():
-            pending = account["samples"] - account["verified"] - account["failed"]
             self._world.counts["pending samples"] += pending
             paid += pending
         facts = f"{when}: {counted} samples have counted, and the ledger has {dict(account)}"
         self._require(not account["convictions"], "honest miner %s is convicted", member)
         self._require(paid >= max(owed, account["samples"]), "miner %s is unpaid %s", member, facts)
+        if any(fault.event == Event.DAMAGE for fault in self._plan.faults):
+            paid -= pending  # an update that a disk loses while a round adds it stays pending
         self._require(paid <= counted, "miner %s is paid twice %s", member, facts)
