@@ -166,7 +166,10 @@ class Exchange(threading.Thread):
             home = lease.setbacks[-1]
             theirs = self._link.client.setups.get(home, {})
             found = machine.differences(machine.describe(self._job), theirs)
-            hint = "Check that this machine has the same data files and packages as that rank"
+            hint = (
+                "Check that this machine has the same data files and packages as that rank. If so, "
+                "tell the owner that the loss may depend on job.step, an EMA or its own generator"
+            )
             if found:
                 hint = f"It differs from that rank in {found}"
             say(

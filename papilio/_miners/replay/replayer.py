@@ -30,7 +30,8 @@ from papilio._miners.rules.messages import Claim
 from papilio._miners.rules.recipe import SKETCH_BYTES
 
 _KEPT = 256  # rounds, which is the most for which a validator keeps the outer weights
-_REPEATS = 0.8  # the agreement of two replays in their first step, which has equal weights
+_REPEATS = 0.8  # the agreement of two replays in each of their first steps
+_REPEATED_STEPS = 8  # later, rounding alone can drive two replays apart
 
 
 class Sent(NamedTuple):
@@ -168,7 +169,9 @@ class Replayer:
         if task.trial and not self._is_repeatable:
             assert replay.own is not None
             replay.own.restore()
-            self._require_repeatable(result, (yield from self._replay(replay, data)))
+            again = yield from self._replay(replay, data)
+            # A miner could choose a previous update that magnifies rounding errors.
+            self._require_repeatable(result, again, 1 if task.recipe.carries else _REPEATED_STEPS)
         if not found:
             return None
         is_near = found.distance <= mark.distance or found.agreement < mark.agreement
@@ -190,12 +193,13 @@ class Replayer:
             agreement = verdict.agreement(rows, result.sketches, data.sizes)
         return Comparison(agreement, verdict.distance(update, result.update, coding))
 
-    def _require_repeatable(self, first: Result, second: Result) -> None:
+    def _require_repeatable(self, first: Result, second: Result, steps: int) -> None:
         """Tells a wrong trial from a script with which every honest miner would fail."""
-        steps = [result.sketches[:1] for result in (first, second)]
-        if not self._host.any(all(step.any() for step in steps)):  # or it had no finite gradient
+        pairs = zip(first.sketches[:steps, None], second.sketches[:steps, None], strict=False)
+        agreements = [verdict.agreement(a, b, [1]) for a, b in pairs if a.any() and b.any()]
+        if not self._host.any(bool(agreements)):  # or it had no finite gradient
             return
-        if self._host.any(verdict.agreement(steps[0], steps[1], [1]) < _REPEATS):
+        if self._host.any(min(agreements, default=1) < _REPEATS):
             raise ValueError(
                 f"papilio: rank {self._job.membership.rank} cannot audit miners, because the same "
                 "batch has given it two different gradients at the same weights. A step must not "

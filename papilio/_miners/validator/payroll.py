@@ -42,9 +42,9 @@ class Payroll:
         standings = self._registry.standings.values()
         if pending := sum(standing.pending for standing in standings):
             self._job.replica.say_once(
-                f"{pending} samples of miners have had no audit, so they stay pending. End a loop "
-                "with job.stop() instead of `break`, so that the open audits finish. To pay for "
-                "unchecked work, use `papilio scores --pending`"
+                f"{pending} samples of miners have had no audit, so they stay pending. They can "
+                "be audited if the job resumes, or if the loop ends with job.stop() instead of "
+                "`break`. To pay for unchecked work, use `papilio scores --pending`"
             )
 
     def _record(self, verdict: Verdict, home: int, validator: int) -> bool:

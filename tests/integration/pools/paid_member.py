@@ -206,7 +206,7 @@ def with_own_loop(model, loader):
     for index, batch in enumerate(job.batches(loader, SETTINGS.get("declared", accumulate)), 1):
         if SETTINGS.get("other_device"):  # which draws other numbers from the same seed
             torch.default_generator.manual_seed(torch.initial_seed() + 1)
-        if noise := SETTINGS.get("noise"):
+        if (noise := SETTINGS.get("noise")) and index % SETTINGS.get("noise_every", 1) == 0:
             drawn = {"cpu": {}, "device": {"device": DEVICE}, "private": vars(private)}
             batch["images"] += torch.randn(batch["images"].shape, **drawn[noise]).cpu()
         with torch.autocast(DEVICE, half) if half else contextlib.nullcontext():

@@ -96,8 +96,9 @@ def test_noise_from_the_global_generator_is_paid_if_a_replay_has_the_same_batche
 
 
 @pytest.mark.nightly
-def test_a_job_that_cannot_repeat_its_steps_is_refused_at_the_first_trial(tmp_path):
-    with open_pool(tmp_path, noise="private") as pool:
+@pytest.mark.parametrize("every", [1, 4])
+def test_a_job_that_cannot_repeat_its_steps_is_refused_at_the_first_trial(every, tmp_path):
+    with open_pool(tmp_path, noise="private", noise_every=every) as pool:
         owner = pool.owner.start()
         pool.machine("anna", "miner", 0).start()
         assert owner.ends() and "two different gradients at the same weights" in owner.said
