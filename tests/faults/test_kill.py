@@ -168,7 +168,7 @@ def test_kill_one_after_the_other():
             assert answer["ok"] and answer["wrong"] == 0
             assert answer["report"]["blamed"] == {"0": "dead", "2": "dead"}
         # Rank 0 was the one that saves, in most scripts.
-        said = "save on papilio.leader() instead"
+        said = "this rank is now papilio.leader()"
         wait_until(lambda: any(said in line for line in ranks[1].errors), what="a word on that")
         assert not any(said in line for line in ranks[3].errors)
         ranks[1].kill()
