@@ -295,18 +295,23 @@ class DiLoCo(Attachment):
     def step(self) -> int:
         """The number of finished steps. A slower member skips ahead after each round.
 
-        Replays do not advance it.
+        Replays do not advance it. With audits, a miner and its replays see the same recent step
+        of the validators until ``optimizer.step()``, so that the loss may depend on it.
         """
-        return self._training.replica.step
+        return (self._training.repeatable.shown or self._training.replica).step
 
     @step.setter
     def step(self, step: int) -> None:
         self._loops.set_step(checked_integer("job.step", step, 0))
 
     @property
+    def _own_step(self) -> int:
+        return self._training.replica.step
+
+    @property
     def samples(self) -> int:
         """The samples of all members that have counted so far, without those of failed audits."""
-        return self._training.replica.samples
+        return (self._training.repeatable.shown or self._training.replica).samples
 
     def batches(self, loader: Iterable, accumulate: int = 1, *, same: Any = None) -> Iterator[Any]:
         """Like ``Attachment.batches()``, but ``same`` may also be a slice of ``host_mesh()``."""

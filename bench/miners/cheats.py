@@ -120,7 +120,7 @@ class Trainer:
         self._repeatable = Repeatable(replica, True, setup.every)
         self._repeatable.begin_loop()
         betas = [min(0.9, most_momentum(setup.every)), 0.999]
-        self._repeatable.hold_rates([[("lr", [setup.rate]), ("betas", betas)]])
+        self._repeatable.hold([[("lr", [setup.rate]), ("betas", betas)]])
 
     def draw(self, sizes: list[int]) -> Batches:
         return [torch.stack(list(itertools.islice(self._rows, size))) for size in sizes]

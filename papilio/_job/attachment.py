@@ -172,13 +172,18 @@ class Attachment:
         the end of a replay, in which the model has a miner's weights.
         """
         steps, caller, job = checked_integer("steps", steps, 1), sys._getframe(1), self._job
-        key, step, job.counts_steps = (steps, caller.f_code, caller.f_lasti), self.step, True
+        key, step, job.counts_steps = (steps, caller.f_code, caller.f_lasti), self._own_step, True
         joins, before = self._asked.get(key, (-1, 0))
         if joins != job.joins:  # the steps before its arrival were the others' business
             before = step - 1
         reached = before if self._replays() else step
         self._asked[key] = (job.joins, reached)
         return self.joined and reached // steps > before // steps
+
+    @property
+    def _own_step(self) -> int:
+        """Audits may dictate ``step``, but not this."""
+        return self.step
 
     def _replays(self) -> bool:
         return False

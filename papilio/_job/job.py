@@ -265,7 +265,8 @@ class Job:
         self.local_steps += 1
         if self.local_steps == 1:
             self.replica.try_out()
-        self._schedule_watch.on_step()
+        if not (self.is_miner and self.settings.audit):  # the job dictates its learning rate
+            self._schedule_watch.on_step()
 
     def book_step(self, excluded: Collection[int]) -> None:
         """A job with invitations has no planned size, so its empty slots are no loss."""

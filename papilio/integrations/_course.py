@@ -70,6 +70,10 @@ class Course:
         """Returns a context in which the model has the weights that all members share."""
         return contextlib.nullcontext()
 
+    def dictating_step(self, counter: Any, name: str) -> contextlib.AbstractContextManager:
+        """Returns a context for the loss, which may read the framework's count of the steps."""
+        return contextlib.nullcontext()
+
     def next_step(self, counted: int, intervals: Iterable[int]) -> int:
         """The number of the step that begins. The framework has ``counted`` steps so far."""
         return counted + 1
@@ -186,7 +190,7 @@ class Course:
 
     def _has_reached_limit(self) -> bool:
         limit, planned = self.plan.max_steps, self.pace.steps + self.pace.in_epoch
-        reached = planned if self.plan.follows_data else self.job.step
+        reached = planned if self.plan.follows_data else self.job._own_step
         return limit is not None and reached >= limit and self.job.joined
 
     def steps_left(self) -> int:

@@ -3,6 +3,7 @@
 import contextlib
 from collections.abc import Generator, Iterable, Iterator
 from typing import Any
+from unittest import mock
 
 import torch
 
@@ -60,9 +61,13 @@ class DiLoCoCourse(Course):
             for name, one in parameters.items():
                 dtensors.local(one).detach().copy_(own[name])
 
+    def dictating_step(self, counter: Any, name: str) -> contextlib.AbstractContextManager:
+        shown = self.job._training.repeatable.shown
+        return mock.patch.object(counter, name, shown.step) if shown else contextlib.nullcontext()
+
     def next_step(self, counted: int, intervals: Iterable[int]) -> int:
         """A member that skips ahead stops at the last multiple of each interval on the way."""
-        step = self.job.step + 1
+        step = self._replica.step + 1
         if not self._has_trained:  # the steps before its arrival were the others' business
             self._has_trained = True
             return step
@@ -136,9 +141,9 @@ class DiLoCoCourse(Course):
 
     def _planned_batches(self) -> float:
         if self._round is not None:
-            self.pace.on_round(self.job.samples, self._round)
+            self.pace.on_round(self._replica.samples, self._round)
             self._round = None
-        return self.pace.samples_at(self.job.step) / self._batch_size
+        return self.pace.samples_at(self._replica.step) / self._batch_size
 
 
 @torch.no_grad()

@@ -77,12 +77,17 @@ class LightningLoop:
         if isinstance(course, DiLoCoCourse):
             self._wrappers.append((loop.val_loop, "run", self._with_shared_weights))
             self._wrappers.append((trainer, "save_checkpoint", self._with_shared_weights))
+            self._wrappers.append((trainer.strategy, "training_step", self._with_dictated_step))
         for owner, name, wrapper in self._wrappers:
             wrap(owner, name, wrapper)
         course.step_schedulers = lambda: self._step_schedulers("step")
 
     def _with_shared_weights(self, act: Callable, *args: Any, **kwargs: Any) -> Any:
         with self._course.shared_weights():
+            return act(*args, **kwargs)
+
+    def _with_dictated_step(self, act: Callable, *args: Any, **kwargs: Any) -> Any:
+        with self._course.dictating_step(self._optimizer_steps, "completed"):
             return act(*args, **kwargs)
 
     def _run_all_epochs(self, begin_epoch: Callable) -> NoReturn:
@@ -122,8 +127,13 @@ class LightningLoop:
         for counts in (self._fit.epoch_progress.current, self._fit.epoch_progress.total):
             counts.ready = counts.started = counts.processed = counts.completed = epoch
 
+    @property
+    def _optimizer_steps(self) -> Any:
+        """Lightning's ``global_step`` is the number of completed ones."""
+        return self._loop.automatic_optimization.optim_progress.optimizer.step.total
+
     def _skip_to(self, step: int) -> None:
-        total = self._loop.automatic_optimization.optim_progress.optimizer.step.total
+        total = self._optimizer_steps
         total.ready = total.completed = self._loop._batches_that_stepped = step
 
     def _replay(self, batch: Batch) -> None:

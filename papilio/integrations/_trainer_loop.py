@@ -154,7 +154,8 @@ class TrainerLoop:
 
     def _train_on(self, train: Callable, *args: Any, **kwargs: Any) -> Any:
         self._course.weigh(self._fetched.popleft())
-        loss = train(*args, **kwargs)
+        with self._course.dictating_step(self._trainer.state, "global_step"):
+            loss = train(*args, **kwargs)
         return loss.new_zeros(()) if self._replays else loss
 
     def _after_step(self, act: Callable, loss: Any, norm: Any, *args: Any, **kwargs: Any) -> None:

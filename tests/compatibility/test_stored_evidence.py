@@ -40,6 +40,7 @@ def test_later_formats_open_with_their_sketches_and_keep_their_marks(version, tm
     task = segment.evidence.task
     assert (task.recipe.merges, task.recipe.items) == ([(0, 8)], [[4] * 8])
     assert task.is_old == (version < 5)
+    assert task.progress == [(400, 12_800)] * (version > 5)
     assert len(segment.evidence.sketches) == 1 and segment.samples == 64
     assert all(file.is_intact() for file in segment.evidence.files)
 

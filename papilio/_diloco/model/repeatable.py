@@ -2,13 +2,14 @@
 
 import contextlib
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
 from papilio._diloco.model import moments, randomness
 from papilio._diloco.model.parking import Parking, restored
 from papilio._diloco.model.replica import OuterReplica
+from papilio._job.checkpoints.held_schedule import without_steps
 from papilio._state.snapshot import unpack
 
 _SCHEDULED = ("lr", "momentum", "betas", "weight_decay")
@@ -16,6 +17,13 @@ _FIRST_RATE = 0.1  # of the full learning rate, where a warm-up begins at 0
 _FIRST_STEP = 0.1  # of the rate; a new Adam would move all weights equally far
 
 Rates = list[list[tuple[str, list[float]]]]  # the scheduled values of each parameter group
+
+
+class Progress(NamedTuple):
+    """``job.step`` and ``job.samples``."""
+
+    step: int
+    samples: int
 
 
 def most_momentum(every: int) -> float:
@@ -83,7 +91,10 @@ class Repeatable:
 
     def __init__(self, replica: OuterReplica, audited: bool, every: int) -> None:
         self._replica = replica
-        self._most_momentum = most_momentum(every)
+        self.shown: Progress | None = None  # to the script, in place of this member's own
+        self._every = every
+        self._origin: Progress | None = None  # of the round in which the update began
+        self._steps = 0  # of the update, with those that the script has skipped
         self._initial = OptimizerStates(replica.optimizers if audited else [], Parking())
         self._held: Rates = []
         self._replaced: list[tuple[dict, str, Any]] = []  # during an optimizer step
@@ -109,8 +120,25 @@ class Repeatable:
             for (attributes, name), rate in zip(self._dropouts, rates, strict=True):
                 attributes[name] = rate
 
+    @contextlib.contextmanager
+    def dictating(self) -> Iterator[None]:
+        """For one batch. The loss may depend on ``job.step``, so a miner and its replay see the
+        same one. It cycles through the round before the update, and thus ends no loop early."""
+        if origin := self._origin:
+            step = origin.step - self._every + self._steps % self._every
+            self.shown = origin._replace(step=max(step, 0))
+        try:
+            with without_steps(self._replica), self.without_dropout():
+                yield
+        finally:
+            self.shown = None
+
+    def on_skipped_step(self) -> None:
+        self._steps += 1
+
     def begin_update(self) -> None:
         """The optimizers forget all earlier steps."""
+        self._steps = 0
         if not moments.clear_adam(self._replica.optimizers):
             self._initial.restore(keeps_setup=True)
             self._replica.weights.own.update_masters()
@@ -118,6 +146,7 @@ class Repeatable:
 
     def end_step(self, add_up: moments.AddUp) -> None:
         """A collective of the ranks that divide the model."""
+        self._steps += 1
         if self._is_first_step:
             optimizers = self._replica.optimizers
             has_moments = moments.estimate(optimizers, self._replica.weights.parameters, add_up)
@@ -137,11 +166,15 @@ class Repeatable:
         for group, kind in zip(groups, kinds, strict=False):
             if kind in moments.ADAMS:
                 first, second = _numbers(group["betas"])
-                group["betas"] = (min(first, self._most_momentum), second)
+                group["betas"] = (min(first, most_momentum(self._every)), second)
         return [[(key, _numbers(value)) for key, value in group.items()] for group in groups]
 
-    def hold_rates(self, rates: Rates) -> None:
+    def progress_of_round(self) -> Progress:
+        return Progress(self._replica.position.step, self._replica.totals.samples)
+
+    def hold(self, rates: Rates, origin: Progress | None = None) -> None:
         """Until the rounds end, steps use these rates. The script still sees its own ones."""
+        self._origin = origin
         self._after_step()  # the script may have failed within a step
         self._held = rates
         while self._hooks and not rates:

@@ -51,6 +51,7 @@ class DiLoCoLoops:
 
     def _on_skipped_step(self, is_late: bool) -> None:
         self._replica.step += not self._member.handoff.replays
+        self._training.repeatable.on_skipped_step()
         self._dealt = self._of_batch if is_late else 0
 
     def _forget_skipped_batch(self) -> None:
@@ -213,6 +214,7 @@ class DiLoCoLoops:
         self._loop.require_batches()
         self._forget_skipped_batch()
         self._training.is_updating = False
+        self._training.repeatable.shown = None  # the rest of the iteration cannot change the loss
         if self._member.handoff.replays:
             return
         self._count_step()
@@ -408,22 +410,23 @@ class DiLoCoLoops:
             self._dealt += self._of_batch
             self._items += samples if order.items_are_samples else samples > 0
             ends_step = number % order.accumulate == 0
+            steps = self._member.handoff.steps
             with contextlib.ExitStack() as stack:
                 if self._is_audited:
-                    stack.enter_context(without_steps(self._replica))
-                if self._is_audited or first_step.omits_dropout:
+                    stack.enter_context(repeatable.dictating())
+                elif first_step.omits_dropout:
                     stack.enter_context(repeatable.without_dropout())
                 first_step.before_batch()
                 yield from self._loop.lend(batch, samples > 0, dealer.put_back, counts, ends_step)
             if first_step.is_pending and ends_step:
                 first_step.end(order.accumulate, self._loop.attempted)
                 self._member.role.on_first_step(order)
-            if self._is_audited and self._loop.attempted:
-                repeatable.end_step(self._member.host.add_up)
             self._forget_skipped_batch()
             # A GradScaler has skipped the step. A replay must not join its batches to the next.
             if self._training.is_updating and self._job.settings.audit:
                 self._count_step()
+            if self._is_audited and self._member.handoff.steps > steps:
+                repeatable.end_step(self._member.host.add_up)
 
     def _await_data(self, dealer: UnitDealer | ShardDealer) -> bool:
         """Also returns, without data, for an audit or when the loop ends."""

@@ -136,7 +136,7 @@ class DiLoCoTraining:
     def close(self, well: bool) -> None:
         self._hooks.close()
         self.prior.close()
-        self.repeatable.hold_rates([])
+        self.repeatable.hold([])
         self._host_checks.close()
         self.gradients.close()
         self.job.close(well)

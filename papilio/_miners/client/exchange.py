@@ -168,7 +168,7 @@ class Exchange(threading.Thread):
             found = machine.differences(machine.describe(self._job), theirs)
             hint = (
                 "Check that this machine has the same data files and packages as that rank. If so, "
-                "tell the owner that the loss may depend on job.step, an EMA or its own generator"
+                "tell the owner that the loss may depend on a counter or a buffer of the script"
             )
             if found:
                 hint = f"It differs from that rank in {found}"

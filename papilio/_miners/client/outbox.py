@@ -58,7 +58,11 @@ class Outbox:
         self._merges = [(0, round)]
         self._carries = carries
         self._is_young = workload.is_young(round, self._position.step)
-        self._repeatable.hold_rates(self._repeatable.rates_of_round() if self._journal else [])
+        repeatable = self._repeatable
+        if self._journal:
+            repeatable.hold(repeatable.rates_of_round(), repeatable.progress_of_round())
+        else:
+            repeatable.hold([])
 
     @property
     def _is_long(self) -> bool:

@@ -13,7 +13,7 @@ from papilio._miners.replay.spool import Spool, Stored
 from papilio._miners.rules import messages
 from papilio._miners.rules.audits import Segment
 
-FORMAT = 5
+FORMAT = 6
 _INDEX = "segments.json"
 
 
@@ -89,6 +89,7 @@ def load(spool: Spool, context: Context) -> list[Segment]:
                 merges, carries, _, batch, items, *_ = task[5]
                 items = _items_of_format_1(task, context.unit) if index["format"] == 1 else items
                 task = [*task[:5], [merges, carries, batch, items], *task[6:], True]
+            task += [[]] * (index["format"] < 6)
             files = ([file_of(*entry) for entry in entries] for entries in lists)
             segment.evidence = Evidence(
                 messages.read(Task, task), samples, file_of(*update), *files

@@ -9,11 +9,10 @@ import numpy as np
 import torch
 
 from papilio._diloco.model.coding import Coding
-from papilio._diloco.model.repeatable import Rates
+from papilio._diloco.model.repeatable import Progress, Rates
 from papilio._diloco.model.saved_state import SavedState
 from papilio._diloco.rounds.host import Host, ShardedHost
 from papilio._diloco.rounds.training import DiLoCoTraining
-from papilio._job.checkpoints.held_schedule import without_steps
 from papilio._miners.replay import spool, stored_weights, verdict
 from papilio._miners.replay.replay_data import ShardData, UnitData
 from papilio._miners.replay.sketches import Sketches
@@ -24,6 +23,7 @@ from papilio._state.parts import parameters_of
 
 Batches = Generator[tuple[Any, float], None, Any]
 Data = UnitData | ShardData
+_CONTROL_STEPS = 8  # later, rounding alone can drive two runs apart
 
 
 class Task(NamedTuple):
@@ -40,6 +40,7 @@ class Task(NamedTuple):
     rates: Rates = []  # noqa: RUF012 - the validators' own, of the round in which the update began
     reach: float = 0.0  # the largest norm that the progress of a round can plausibly have
     is_old: bool = False  # its evidence has a format before 5
+    progress: list[Progress] = []  # noqa: RUF012 - of that round; evidence before format 6 lacks it
 
 
 class Result(NamedTuple):
@@ -89,10 +90,10 @@ class _Steps:
         return skips
 
     @contextlib.contextmanager
-    def hooked(self, training: DiLoCoTraining, rates: Rates) -> Iterator[None]:
+    def hooked(self, training: DiLoCoTraining, task: Task) -> Iterator[None]:
         before = (training.skips, training.gradients.on_backward_end)
         training.skips = self.skips
-        training.repeatable.hold_rates(rates)
+        training.repeatable.hold(task.rates, *task.progress)
         # The script should clip the sum, as the miner has. With several ranks or optimizers, the
         # gradients at the end of a backward pass need not be those of the step.
         if len(self._optimizers) == 1 and not training.replica.in_lockstep:
@@ -101,7 +102,7 @@ class _Steps:
             yield
         finally:
             training.skips, training.gradients.on_backward_end = before
-            training.repeatable.hold_rates([])
+            training.repeatable.hold([])
 
     def _on_backward_end(self) -> None:
         if self.expected > 1:
@@ -131,6 +132,10 @@ class Replay:
         self.positions = verdict.draw_positions(self._of_updates.size, task.seed)
         self.seconds = 0.0  # in the script's steps
 
+    def restore(self) -> None:
+        assert self.own is not None
+        self.own.restore()
+
     def _bounded_previous(self) -> Iterator[Term]:
         """The script may raise an error at weights that are far from any honest ones."""
         for address in self._task.previous:
@@ -140,11 +145,12 @@ class Replay:
             if norm <= self._task.reach or norm <= weights.norm():
                 yield previous
 
-    def run(self, data: Data) -> Batches:
-        """Returns a ``Result``."""
+    def run(self, data: Data, is_control: bool = False) -> Batches:
+        """Returns a ``Result``. A control has only the first steps, and leaves out the previous
+        update, with which a miner could magnify rounding errors."""
         task, replica, repeatable = self._task, self._replica, self._training.repeatable
         start = [Term(self._of_weights, task.starts[0])]
-        start += [] if task.trial else self._bounded_previous()
+        start += [] if task.trial or is_control else self._bounded_previous()
         later = list(zip(task.recipe.merges, task.starts, strict=False))[1:]
         repeatable.begin_update()
         stored_weights.write(replica, start, adds=False)
@@ -152,7 +158,7 @@ class Replay:
         sketches = Sketches(replica.weights.parameters)
         steps = _Steps(replica.optimizers, sketches)
         items = 0
-        with steps.hooked(self._training, task.rates):
+        with steps.hooked(self._training, task):
             for batch in data.batches():
                 steps.completes |= batch.ends_step
                 steps.is_between = False
@@ -160,7 +166,7 @@ class Replay:
                 items += batch.items
                 rng.seed_global(batch.seed)
                 began = time.monotonic()
-                with without_steps(replica), repeatable.without_dropout():
+                with repeatable.dictating():
                     yield batch.data, batch.weight
                 self.seconds += time.monotonic() - began
                 steps.count += batch.ends_step
@@ -169,6 +175,8 @@ class Replay:
                 if batch.ends_step:
                     repeatable.end_step(self._host.add_up)
                 self._on_step()
+                if is_control and steps.count >= _CONTROL_STEPS:
+                    break
                 while later and later[0][0][0] <= steps.count:
                     before = stored_weights.parameters_at(replica, self.positions)
                     undone = [term._replace(factor=-term.factor) for term in start]

@@ -11,13 +11,13 @@ import numpy as np
 import torch
 
 from papilio._diloco.model.coding import Coding
-from papilio._diloco.model.repeatable import Rates
+from papilio._diloco.model.repeatable import Progress, Rates
 from papilio._diloco.model.saved_state import SavedState
-from papilio._diloco.rounds.first_step import RANDOM_NUMBERS
 from papilio._diloco.rounds.handoff import Handoff
 from papilio._diloco.rounds.host import Host, ShardedHost
 from papilio._diloco.rounds.training import DiLoCoTraining
 from papilio._miners.replay import verdict
+from papilio._miners.replay.control import Control
 from papilio._miners.replay.replay import Batches, Data, Interrupted, Replay, Result, Task
 from papilio._miners.replay.replay_data import Layout, ShardData, UnitData
 from papilio._miners.replay.replayable import least_batch
@@ -30,8 +30,6 @@ from papilio._miners.rules.messages import Claim
 from papilio._miners.rules.recipe import SKETCH_BYTES
 
 _KEPT = 256  # rounds, which is the most for which a validator keeps the outer weights
-_REPEATS = 0.8  # the agreement of two replays in each of their first steps
-_REPEATED_STEPS = 8  # later, rounding alone can drive two replays apart
 
 
 class Sent(NamedTuple):
@@ -51,21 +49,26 @@ class Replayer:
         self._job = training.job
         self._host = host
         self._codings = codings
-        self._rates: dict[int, Rates] = {}  # by round
+        self._rounds: dict[int, tuple[Rates, Progress]] = {}
         self._least = least_batch(training.replica.model)
         self._spare: list[torch.Tensor] = []  # the memory of the latest SavedState
         self._mark = verdict.mark_for(codings[1].codec, training.rule.orthogonalize)
-        self._is_repeatable = False  # as far as the replays have shown
+        self._control = Control(training, host)
         self._trains = True  # the model's mode at the beginning of the loop
 
     def begin(self) -> None:
         self._trains = self._training.replica.model.training
+        self._control.begin()
+
+    def _of_round(self) -> tuple[Rates, Progress]:
+        repeatable = self._training.repeatable
+        return repeatable.rates_of_round(), repeatable.progress_of_round()
 
     def on_round(self) -> None:
-        """Records the rates of the updates that begin at the current outer weights."""
+        """Records what is dictated to the updates that begin at the current outer weights."""
         round = self._training.replica.totals.rounds
-        self._rates = {past: rates for past, rates in self._rates.items() if past > round - _KEPT}
-        self._rates[round] = self._training.repeatable.rates_of_round()
+        self._rounds = {past: one for past, one in self._rounds.items() if past > round - _KEPT}
+        self._rounds[round] = self._of_round()
 
     def task_of(self, claim: Claim, shards: list[tuple[int, int, int, bool]]) -> Task:
         """Describes an update that has just arrived. The auditor adds the seed and the files."""
@@ -74,9 +77,10 @@ class Replayer:
         read = [list(itertools.islice(ranges, len(part.places))) for part in claim.parts]
         training = self._training
         first = claim.recipe.merges[0][1] if claim.recipe.merges else -1
-        rates = self._rates.get(first) or training.repeatable.rates_of_round()
+        rates, progress = self._rounds.get(first) or self._of_round()
         reach = float(training.judge.peak * training.every)
-        return Task(0, claim.trial, claim.steps, units, read, claim.recipe, [], [], rates, reach)
+        task = Task(0, claim.trial, claim.steps, units, read, claim.recipe, [], [], rates, reach)
+        return task._replace(progress=[progress])
 
     def layout(self, own: int, ranks: int) -> Layout:
         order = self._job.order
@@ -165,23 +169,18 @@ class Replayer:
         share = sum(host.gather(result.items)) / ((sent and sent.samples) or data.claimed or 1)
         found = self._compare(sent, result, data, replay.positions) if sent else None
         mark = verdict.OF_OLD_EVIDENCE if task.is_old else self._mark
-        self._is_repeatable |= host.any(found and found.agreement >= self._mark.agreement)
-        if task.trial and not self._is_repeatable:
-            assert replay.own is not None
-            replay.own.restore()
-            again = yield from self._replay(replay, data)
-            # A miner could choose a previous update that magnifies rounding errors.
-            self._require_repeatable(result, again, 1 if task.recipe.carries else _REPEATED_STEPS)
+        if self._control.is_due(task.trial, host.any(found and found.agreement < mark.agreement)):
+            yield from self._control.run(lambda: self._replay(replay, data, True), replay.restore)
         if not found:
             return None
         is_near = found.distance <= mark.distance or found.agreement < mark.agreement
         return Finding(found.reaches(mark), found.agreement * is_near, mark.agreement, share)
 
-    def _replay(self, replay: Replay, data: Data) -> Batches:
+    def _replay(self, replay: Replay, data: Data, is_control: bool = False) -> Batches:
         model = self._training.replica.model
         if self._trains and not model.training:  # the script has evaluated since
             model.train()
-        return replay.run(data)
+        return replay.run(data, is_control)
 
     def _compare(self, sent: Sent, result: Result, data: Data, positions: np.ndarray) -> Comparison:
         """Without sketches, only the direction of the update decides."""
@@ -192,17 +191,3 @@ class Replayer:
             rows = np.fromfile(stored.address, np.int8).reshape(-1, SKETCH_BYTES)
             agreement = verdict.agreement(rows, result.sketches, data.sizes)
         return Comparison(agreement, verdict.distance(update, result.update, coding))
-
-    def _require_repeatable(self, first: Result, second: Result, steps: int) -> None:
-        """Tells a wrong trial from a script with which every honest miner would fail."""
-        pairs = zip(first.sketches[:steps, None], second.sketches[:steps, None], strict=False)
-        agreements = [verdict.agreement(a, b, [1]) for a, b in pairs if a.any() and b.any()]
-        if not self._host.any(bool(agreements)):  # or it had no finite gradient
-            return
-        if self._host.any(min(agreements, default=1) < _REPEATS):
-            raise ValueError(
-                f"papilio: rank {self._job.membership.rank} cannot audit miners, because the same "
-                "batch has given it two different gradients at the same weights. A step must not "
-                f"depend on earlier iterations or on a generator of its own. {RANDOM_NUMBERS}"
-            )
-        self._is_repeatable = True

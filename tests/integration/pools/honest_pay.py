@@ -51,6 +51,10 @@ ROWS["GPT-2, Trainer with max_steps"] = dict(_LIMITED, model="gpt2", loop="train
 ROWS["Masked language model, Lightning with max_steps"] = dict(
     _LIMITED, model="bert", loop="lightning"
 )
+for _loop, _accumulate in (("trainer", 2), ("lightning", 1)):
+    ROWS[f"A loss that depends on global_step, {_loop.title()}"] = dict(
+        _LIMITED, model="gpt2", loop=_loop, by_step=True, accumulate=_accumulate
+    )
 
 
 def open_pool(folder, **settings):
@@ -102,7 +106,9 @@ def print_row(title):
             own_steps = sum(step["counts"] for step in pool.owner.reports("step"))
             assert own_steps == settings["max_steps"], "replays have used up steps"
             assert [log["step"] for log in logs] == list(range(1, own_steps + 1)), logs
-            assert all(1 < log["loss"] < 6 for log in logs), "a replay has entered the logged loss"
+            assert all(1 < abs(log["loss"]) < 6 for log in logs), (
+                "a replay has entered the logged loss"
+            )
         if paid < TARGET * counted:
             print(pool.transcript(), replays, file=sys.stderr)
     lowest = min(replays, key=lambda replay: replay["agreement"] - replay["mark"])

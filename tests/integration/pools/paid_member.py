@@ -1,12 +1,14 @@
 """``paid_member.py SETTINGS`` trains a model with randomness in an audited DiLoCo job."""
 
 import contextlib
+import copy
 import json
 import os
 import pathlib
 import sys
 import time
 import types
+import zlib
 from pydoc_data.topics import topics
 
 import torch
@@ -134,6 +136,11 @@ def optimizer_and_scheduler(model):
     return optimizer, warm_up
 
 
+def sign_at(step):
+    """A factor of the loss with which a replay fails unless it sees exactly the miner's number."""
+    return 1 if not SETTINGS.get("by_step") or zlib.crc32(b"%d" % step) % 4 else -1
+
+
 def end_step(job):
     tell("step", counts=job.counts, step=job.step)
     is_held = job.counts and os.path.exists(SETTINGS["hold"])
@@ -184,7 +191,9 @@ def with_own_loop(model, loader):
     optimizer, scheduler = optimizer_and_scheduler(model)
     scaler = torch.amp.GradScaler(DEVICE, enabled=SETTINGS.get("scaler", False))
     own_generator = torch.Generator()
-    job = papilio.DiLoCo(model, optimizer, scheduler, scaler, local=[own_generator], **OPTIONS)
+    averages = [copy.deepcopy(model).requires_grad_(False)] if SETTINGS.get("ema") else []
+    others = (scheduler, scaler, *averages)
+    job = papilio.DiLoCo(model, optimizer, *others, local=[own_generator], **OPTIONS)
     accumulate = SETTINGS["accumulate"]
     half = torch.float16 if SETTINGS.get("half") else SETTINGS.get("bf16") and torch.bfloat16
     private = types.SimpleNamespace(generator=torch.Generator())
@@ -206,11 +215,18 @@ def with_own_loop(model, loader):
     for index, batch in enumerate(job.batches(loader, SETTINGS.get("declared", accumulate)), 1):
         if SETTINGS.get("other_device"):  # which draws other numbers from the same seed
             torch.default_generator.manual_seed(torch.initial_seed() + 1)
-        if (noise := SETTINGS.get("noise")) and index % SETTINGS.get("noise_every", 1) == 0:
+        noise = job.step >= SETTINGS.get("noise_from", 0) and SETTINGS.get("noise")
+        if noise and index % SETTINGS.get("noise_every", 1) == 0:
             drawn = {"cpu": {}, "device": {"device": DEVICE}, "private": vars(private)}
             batch["images"] += torch.randn(batch["images"].shape, **drawn[noise]).cpu()
         with torch.autocast(DEVICE, half) if half else contextlib.nullcontext():
             loss = model(**{name: values.to(DEVICE) for name, values in batch.items()})["loss"]
+        if SETTINGS.get("ema") == "teacher":
+            own, taught = (
+                nn.Sequential.forward(one, batch["images"]) for one in (model, *averages)
+            )
+            loss = loss + nn.functional.cross_entropy(own, taught.softmax(1))
+        loss = loss * sign_at(job.step) * sign_at(job.samples)
         scaler.scale(loss / accumulate).backward()
         if index % accumulate == 0:
             scaler.unscale_(optimizer)
@@ -219,6 +235,9 @@ def with_own_loop(model, loader):
             scaler.update()
             optimizer.zero_grad()
             scheduler.step()
+            for average in averages:
+                for old, new in zip(average.parameters(), model.parameters(), strict=True):
+                    old.data.lerp_(new.data, 0.01)
             if "own_rate" in SETTINGS:
                 optimizer.param_groups[0]["lr"] = SETTINGS["own_rate"]
             if SETTINGS.get("traces"):
@@ -251,7 +270,12 @@ def with_trainer(model, loader):
         logging_steps=1,
     )
     data = (loader.collate_fn, loader.dataset)
-    transformers.Trainer(model, arguments, *data, callbacks=[callback, Steps()]).train()
+
+    class Trainer(transformers.Trainer):
+        def compute_loss(self, *args, **kwargs):
+            return super().compute_loss(*args, **kwargs) * sign_at(self.state.global_step)
+
+    Trainer(model, arguments, *data, callbacks=[callback, Steps()]).train()
 
 
 def with_lightning(model, loader):
@@ -263,7 +287,7 @@ def with_lightning(model, loader):
         def training_step(self, batch):
             loss = self.network(**batch)["loss"]
             self.log("loss", loss)
-            return loss
+            return loss * sign_at(self.global_step)
 
         def on_train_batch_end(self, *_):
             end_step(callback.job)

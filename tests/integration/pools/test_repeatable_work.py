@@ -15,7 +15,7 @@ from bench.bed.invited import InvitedJob
 pytestmark = pytest.mark.timeout(300)
 
 VARIANTS = {
-    "indexed": ({}, {"batch": 4, "accumulate": 3, "workers": 1}),
+    "indexed": ({"by_step": True, "ema": "unused"}, {"batch": 4, "accumulate": 3, "workers": 1}),
     "workers": ({"workers": 2}, {}),
     "streamed": ({"data": "streamed"}, {"accumulate": 2}),
     "sharded": ({"data": "sharded"}, {"batch": 4, "accumulate": 2}),
@@ -102,6 +102,24 @@ def test_a_job_that_cannot_repeat_its_steps_is_refused_at_the_first_trial(every,
         owner = pool.owner.start()
         pool.machine("anna", "miner", 0).start()
         assert owner.ends() and "two different gradients at the same weights" in owner.said
+
+
+@pytest.mark.nightly
+def test_a_generator_that_the_script_uses_only_later_fails_no_miner(tmp_path):
+    settings = dict(noise="private", noise_from=60, options={"every": 20, "audit_every": 1})
+    with open_pool(tmp_path, samples=40_000, **settings) as pool:
+        owner = pool.owner.start()
+        pool.machine("anna", "miner", 0).start()
+        assert owner.ends() and "two different gradients at the same weights" in owner.said
+        assert all(replay["passed"] for replay in owner.reports("replay"))
+
+
+def test_a_job_with_an_ema_as_its_teacher_is_refused_at_the_first_trial(tmp_path):
+    with open_pool(tmp_path, ema="teacher") as pool:
+        owner = pool.owner.start()
+        pool.machine("anna", "miner", 0).start()
+        assert owner.ends() and "such as those of an EMA teacher" in owner.said
+        assert not owner.reports("replay")
 
 
 @contextlib.contextmanager

@@ -35,7 +35,7 @@ class Member:
         weights = types.SimpleNamespace(parameters=self.parameters, own=own)
         parts = dict(optimizers=[self.optimizer], weights=weights, settled=False, model=model)
         self.repeatable = Repeatable(types.SimpleNamespace(**parts), audited=True, every=every)
-        self.repeatable.hold_rates([[("lr", [RATE])]])
+        self.repeatable.hold([[("lr", [RATE])]])
 
     def update(self, seed, steps=5, factor=lambda step: 1):
         generator = torch.Generator().manual_seed(seed)
