@@ -2,6 +2,7 @@
 #include "process_group/backend.hpp"
 #include "process_group/collectives/agreed_requests.hpp"
 #include "process_group/collectives/monitored_barrier.hpp"
+#include "process_group/collectives/sharding.hpp"
 #include "process_group/collectives/sparse.hpp"
 #include "process_group/collectives/tensors.hpp"
 
@@ -163,6 +164,8 @@ WorkPtr BackendPapilio::scatter(Tensors& outputs, std::vector<Tensors>& inputs,
   Issue issue{"scatter", c10d::OpType::SCATTER, opts, outputs, list, {}};
   policy_.scattered().note(shape.kind);
   issue.exact = true;
+  // Tensor parallelism scatters weights, which the job's state will replace.
+  if (!describesSharding(getGroupDesc())) submitter_.requireRecalled(issue, shape);
   const Buffer mine = bufferOf(issue.staged.out(output));
   const auto all = buffersOf(issue.staged.in(list));
   return submitter_.submit(std::move(issue),

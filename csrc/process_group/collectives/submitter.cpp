@@ -175,7 +175,8 @@ Absences::Watch Submitter::watchAbsences(const RoundShape& shape, const char* op
 // What a restarted rank gets before its first step stays in its script, whereas the steps that it
 // runs alone do not count.
 void Submitter::requireRecalled(const Issue& issue, const RoundShape& shape) {
-  const bool moves = shape.kind == OpKind::broadcast || shape.kind == OpKind::allgather;
+  const bool moves = shape.kind == OpKind::broadcast || shape.kind == OpKind::allgather ||
+                     (shape.kind == OpKind::scatter && shape.root != members_.ring().rank);
   const bool precedes_job = shape.kind == OpKind::allreduce && !policy_.trainsAlone();
   if (!(moves || precedes_job) || members_.standing() != Standing::alone || shape.numel == 0)
     return;

@@ -246,6 +246,7 @@ model, optimizer = usual(width=10_000)
 {}
 job = papilio.attach(model, optimizer)
 """
+SCATTER = "dist.scatter(torch.empty({0}), None if rank else list(torch.randn(2, {0})))"
 
 
 @pytest.mark.parametrize(
@@ -253,6 +254,8 @@ job = papilio.attach(model, optimizer)
     [
         ("dist.broadcast_object_list([os.urandom(300_000)])", "Share a seed or a path"),
         ("dist.broadcast(torch.randn(100_000), 0)", "shape [100000]"),
+        (SCATTER.format(100_000), "the result that its scatter had"),
+        (SCATTER.format(10), None),
         ("for weight in model.parameters(): dist.broadcast(weight.detach(), 0)", None),
     ],
 )
