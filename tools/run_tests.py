@@ -118,7 +118,8 @@ def run_program(
 def run_cpp(options: argparse.Namespace, labels: str, out: pathlib.Path) -> Tally:
     results = out / "ctest.xml"
     command = ["ctest", "--test-dir", f"build/{options.preset}", "--label-regex", labels]
-    command += ["--parallel", str(options.jobs), "--timeout", "900", "--output-on-failure"]
+    limit = "3600" if options.preset in ("asan", "tsan") else "900"  # seconds for each test
+    command += ["--parallel", str(options.jobs), "--timeout", limit, "--output-on-failure"]
     command += ["--output-junit", str(results)]
     return run_program(command, results, options.timeout, os.environ | SANITIZER_ENVIRONMENT)
 
