@@ -34,10 +34,13 @@ class Control:
         self._training = training
         self._host = host
         self._has_run = self._is_recent = False  # in this process, and in this epoch
-        self._digests: dict[str, int] = {}  # at the beginning of the epoch
+        self._digests: dict[tuple, int] = {}  # at the beginning of the epoch
 
-    def _untrained(self) -> dict[str, torch.Tensor]:
-        """The frozen parameters of the model, and those of the script's other modules."""
+    def _untrained(self) -> dict[tuple, torch.Tensor]:
+        """The frozen parameters of the model, and those of the script's other modules.
+
+        FSDP may gather or cast a constant one, which then has another key.
+        """
         replica = self._training.replica
         frozen = (item for item in replica.model.named_parameters() if not item[1].requires_grad)
         found = {f"model.{name}": parameter for name, parameter in frozen}
@@ -47,7 +50,7 @@ class Control:
         trained = set(map(id, replica.weights.parameters))
         local = {name: dtensors.local(one) for name, one in found.items() if id(one) not in trained}
         return {
-            name: one.detach()
+            (name, one.shape, one.dtype): one.detach()
             for name, one in local.items()
             if one.is_floating_point() and not (one.is_meta or subclasses.is_wrapper(one))
         }
@@ -57,7 +60,7 @@ class Control:
 
     def begin(self) -> None:
         self._is_recent = False
-        self._digests = {name: self._digest(one) for name, one in self._untrained().items()}
+        self._digests = {key: self._digest(one) for key, one in self._untrained().items()}
 
     def is_due(self, is_trial: bool, has_failed: bool) -> bool:
         """Anybody can send wrong trials, so they cause one control per epoch."""
@@ -75,8 +78,8 @@ class Control:
             )
         moving = [
             one
-            for name, one in self._untrained().items()
-            if self._digest(one) != self._digests.get(name)
+            for key, one in self._untrained().items()
+            if key in self._digests and self._digest(one) != self._digests[key]
         ]
         if self._host.any(bool(moving)):
             restore()

@@ -80,7 +80,8 @@ class Classifier(nn.Sequential):
         self.teacher = nn.Parameter(self[-1].weight.detach().clone(), requires_grad=False)
 
     def forward(self, images, labels):
-        return {"loss": nn.functional.cross_entropy(super().forward(images), labels)}
+        logits = super().forward(images)
+        return {"loss": nn.functional.cross_entropy(logits, labels), "logits": logits}
 
 
 def next_tokens(rows):
@@ -184,6 +185,7 @@ def delay_trial(until):
 
 
 def with_own_loop(model, loader):
+    averages = [copy.deepcopy(model).requires_grad_(False).eval()] if SETTINGS.get("ema") else []
     if SETTINGS.get("parallel") == "ddp":
         model = nn.parallel.DistributedDataParallel(model, process_group=papilio.host_group())
     elif SETTINGS.get("parallel") == "fsdp":
@@ -191,7 +193,6 @@ def with_own_loop(model, loader):
     optimizer, scheduler = optimizer_and_scheduler(model)
     scaler = torch.amp.GradScaler(DEVICE, enabled=SETTINGS.get("scaler", False))
     own_generator = torch.Generator()
-    averages = [copy.deepcopy(model).requires_grad_(False)] if SETTINGS.get("ema") else []
     others = (scheduler, scaler, *averages)
     job = papilio.DiLoCo(model, optimizer, *others, local=[own_generator], **OPTIONS)
     accumulate = SETTINGS["accumulate"]
@@ -221,11 +222,10 @@ def with_own_loop(model, loader):
             batch["images"] += torch.randn(batch["images"].shape, **drawn[noise]).cpu()
         with torch.autocast(DEVICE, half) if half else contextlib.nullcontext():
             loss = model(**{name: values.to(DEVICE) for name, values in batch.items()})["loss"]
-        if SETTINGS.get("ema") == "teacher":
-            own, taught = (
-                nn.Sequential.forward(one, batch["images"]) for one in (model, *averages)
+        if SETTINGS.get("ema") in ("teacher", "fixed teacher"):
+            loss = loss + nn.functional.cross_entropy(
+                model(**batch)["logits"], averages[0](**batch)["logits"].softmax(1)
             )
-            loss = loss + nn.functional.cross_entropy(own, taught.softmax(1))
         loss = loss * sign_at(job.step) * sign_at(job.samples)
         scaler.scale(loss / accumulate).backward()
         if index % accumulate == 0:
@@ -235,7 +235,7 @@ def with_own_loop(model, loader):
             scaler.update()
             optimizer.zero_grad()
             scheduler.step()
-            for average in averages:
+            for average in averages if SETTINGS.get("ema") != "fixed teacher" else ():
                 for old, new in zip(average.parameters(), model.parameters(), strict=True):
                     old.data.lerp_(new.data, 0.01)
             if "own_rate" in SETTINGS:

@@ -156,6 +156,14 @@ def test_members_may_have_different_numbers_of_ranks(tmp_path, of_validator, of_
         require_trial_and_audit(owner)
 
 
+@pytest.mark.nightly
+@pytest.mark.parametrize("parallel", ["", "fsdp"])
+def test_a_fixed_teacher_is_accepted(tmp_path, parallel):
+    members = ({"parallel": parallel}, {})
+    with owner_and_miner(tmp_path, *members, ema="fixed teacher") as (owner, _):
+        require_trial_and_audit(owner)
+
+
 LATE_TRIALS = list(itertools.product(["indexed", "sharded"], [0, 1], ["offer", "round"]))
 
 
