@@ -123,8 +123,8 @@ def test_unaudited_work_stays_pending_if_the_loop_is_left(tmp_path, capsys, endi
     with open_pool(tmp_path, audit_every=10**6, ending=ending) as pool:
         owner = pool.owner.start()
         anna = pool.machine("anna", "miner", 0).start()
-        owner.wait(lambda: "has passed an audit" in owner.said, "a record")
-        has_counted(anna, owner, 2)
+        owner.wait(lambda: owner.said.count("has passed an audit") == 2, "a record")
+        has_counted(anna, owner, 4)  # a third audit may follow at once, before the long pause
         pool.release()
         assert owner.ends() == 0 and owner.reports("end")[0]["samples"] < 640 * 24
         account = scores_of(pool, capsys)[0]["anna"]
