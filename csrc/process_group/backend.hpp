@@ -168,6 +168,8 @@ class BackendPapilio final : public compat::Backend {
   // NCCL gets that long for the forwarded calls that have not ended.
   void shutdown(Duration limit);
   WorkPtr exchange(Issue issue, bool sends, std::optional<int> peer, int tag);
+  // For a collective that gives each rank another result.
+  WorkPtr submitParts(Issue issue, const RoundShape& shape, Submitter::MakeStrict make);
   WorkPtr reduceScatter(Issue issue, const at::Tensor& output, const RoundShape& shape,
                         const std::vector<Buffer>& inputs);
   std::optional<WorkPtr> forwardMessage(const char* op, const Tensors& tensors, int peer,

@@ -139,6 +139,13 @@ WorkPtr BackendPapilio::gather_single(at::Tensor& output, at::Tensor& input,
       [=](Ring ring) { return strictGather(ring, shape, mine, all); });
 }
 
+WorkPtr BackendPapilio::submitParts(Issue issue, const RoundShape& shape,
+                                    Submitter::MakeStrict make) {
+  // Tensor parallelism scatters weights, which the job's state will replace.
+  if (!describesSharding(getGroupDesc())) submitter_.requireRecalled(issue, shape);
+  return submitter_.submit(std::move(issue), std::move(make));
+}
+
 WorkPtr BackendPapilio::scatter(Tensors& outputs, std::vector<Tensors>& inputs,
                                 const c10d::ScatterOptions& opts) {
   const at::Tensor& output = single(outputs, "scatter");
@@ -164,12 +171,10 @@ WorkPtr BackendPapilio::scatter(Tensors& outputs, std::vector<Tensors>& inputs,
   Issue issue{"scatter", c10d::OpType::SCATTER, opts, outputs, list, {}};
   policy_.scattered().note(shape.kind);
   issue.exact = true;
-  // Tensor parallelism scatters weights, which the job's state will replace.
-  if (!describesSharding(getGroupDesc())) submitter_.requireRecalled(issue, shape);
   const Buffer mine = bufferOf(issue.staged.out(output));
   const auto all = buffersOf(issue.staged.in(list));
-  return submitter_.submit(std::move(issue),
-                           [=](Ring ring) { return strictScatter(ring, shape, mine, all); });
+  return submitParts(std::move(issue), shape,
+                     [=](Ring ring) { return strictScatter(ring, shape, mine, all); });
 }
 
 WorkPtr BackendPapilio::reduce(Tensors& tensors, const c10d::ReduceOptions& opts) {
@@ -202,8 +207,8 @@ WorkPtr BackendPapilio::reduceScatter(Issue issue, const at::Tensor& output,
                                       const RoundShape& shape, const std::vector<Buffer>& inputs) {
   policy_.shardingSeen().note(shape, static_cast<std::uint32_t>(size_));
   const Buffer mine = bufferOf(issue.staged.out(output));
-  return submitter_.submit(
-      std::move(issue), [=](Ring ring) { return strictReduceScatter(ring, shape, mine, inputs); });
+  return submitParts(std::move(issue), shape,
+                     [=](Ring ring) { return strictReduceScatter(ring, shape, mine, inputs); });
 }
 
 WorkPtr BackendPapilio::reduce_scatter(Tensors& outputs, std::vector<Tensors>& inputs,
@@ -268,8 +273,8 @@ WorkPtr BackendPapilio::alltoall(Tensors& outputs, Tensors& inputs,
   Issue issue{"all_to_all", c10d::OpType::ALLTOALL, opts, outputs, inputs, {}};
   const auto to = buffersOf(issue.staged.out(outputs));
   const auto from = buffersOf(issue.staged.in(inputs));
-  return submitter_.submit(std::move(issue),
-                           [=](Ring ring) { return strictAlltoall(ring, shape, to, from); });
+  return submitParts(std::move(issue), shape,
+                     [=](Ring ring) { return strictAlltoall(ring, shape, to, from); });
 }
 
 WorkPtr BackendPapilio::all_to_all_single(at::Tensor& output, at::Tensor& input,
@@ -293,8 +298,8 @@ WorkPtr BackendPapilio::all_to_all_single(at::Tensor& output, at::Tensor& input,
   Issue issue{"all_to_all", c10d::OpType::ALLTOALL_BASE, opts, {output}, {input}, {}};
   const auto to = splitRows(issue.staged.out(output), out_splits, size_, "output");
   const auto from = splitRows(issue.staged.in(input), in_splits, size_, "input");
-  return submitter_.submit(std::move(issue),
-                           [=](Ring ring) { return strictAlltoall(ring, shape, to, from); });
+  return submitParts(std::move(issue), shape,
+                     [=](Ring ring) { return strictAlltoall(ring, shape, to, from); });
 }
 
 WorkPtr BackendPapilio::barrier(const c10d::BarrierOptions& opts) {

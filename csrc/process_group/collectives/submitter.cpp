@@ -15,6 +15,14 @@ std::string titleOf(const char* op, c10d::OpType type) {
   return std::string("papilio:") + (from_anybody ? "recvAnySource" : op);
 }
 
+// Whether the result of this rank depends on the others' tensors.
+bool needsOthers(const RoundShape& shape, std::uint32_t rank) {
+  if (shape.kind == OpKind::alltoall) return true;  // its shape has no size
+  if (shape.kind == OpKind::barrier || shape.numel == 0) return false;
+  if (shape.kind == OpKind::gather || shape.kind == OpKind::reduce) return shape.root == rank;
+  return shape.kind != OpKind::scatter || shape.root != rank;
+}
+
 // An eviction is no error on a rank that can receive the others' state. It changes `standing`.
 template <class Request>
 engine::DoneFn orAlone(const Request& request, engine::DoneFn done,
@@ -175,11 +183,10 @@ Absences::Watch Submitter::watchAbsences(const RoundShape& shape, const char* op
 // What a restarted rank gets before its first step stays in its script, whereas the steps that it
 // runs alone do not count.
 void Submitter::requireRecalled(const Issue& issue, const RoundShape& shape) {
-  const bool moves = shape.kind == OpKind::broadcast || shape.kind == OpKind::allgather ||
-                     (shape.kind == OpKind::scatter && shape.root != members_.ring().rank);
-  const bool precedes_job = shape.kind == OpKind::allreduce && !policy_.trainsAlone();
-  if (!(moves || precedes_job) || members_.standing() != Standing::alone || shape.numel == 0)
-    return;
+  if (members_.standing() != Standing::alone || !needsOthers(shape, members_.ring().rank)) return;
+  const bool reduces = shape.kind == OpKind::allreduce || shape.kind == OpKind::reduce ||
+                       shape.kind == OpKind::reduce_scatter;
+  if (reduces && policy_.trainsAlone()) return;
   if (ExemptCalls::active() || modeOverride() >= ModeOverride::tolerant) return;
   if (programState().trains || first_results_->knows(issue.op, issue.outputs)) return;
   // The job's state will replace weights that the script broadcasts, but never an object's bytes.

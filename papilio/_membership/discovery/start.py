@@ -129,7 +129,7 @@ def _fetch(links: LinkDiscovery) -> Results | None:
     if not own and (unknown := sorted({op for op, _ in entries if not op.startswith(_COMMON)})):
         contacts.group.say(
             f"the job began with {', '.join(unknown)}, whose result for this rank no member has, "
-            "so this rank gets an error or only its own values there; use broadcast or all_reduce",
+            "so it raises an error if this rank needs that result; use broadcast or all_reduce",
         )
     _share(links, entries, own)
     return entries

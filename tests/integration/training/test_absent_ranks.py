@@ -247,6 +247,8 @@ model, optimizer = usual(width=10_000)
 job = papilio.attach(model, optimizer)
 """
 SCATTER = "dist.scatter(torch.empty({0}), None if rank else list(torch.randn(2, {0})))"
+EXCHANGE = "dist.all_to_all_single(torch.empty({0}), torch.randn({0}))"
+GATHER = "dist.gather(torch.randn(100_000), list(torch.empty(2, 100_000)) * (rank == {0}), {0})"
 
 
 @pytest.mark.parametrize(
@@ -256,6 +258,10 @@ SCATTER = "dist.scatter(torch.empty({0}), None if rank else list(torch.randn(2, 
         ("dist.broadcast(torch.randn(100_000), 0)", "shape [100000]"),
         (SCATTER.format(100_000), "the result that its scatter had"),
         (SCATTER.format(10), None),
+        (EXCHANGE.format(100_000), "the result that its all_to_all had"),
+        (EXCHANGE.format(10), None),
+        (GATHER.format(1), "the result that its gather had"),
+        (GATHER.format(0), None),
         ("for weight in model.parameters(): dist.broadcast(weight.detach(), 0)", None),
     ],
 )
