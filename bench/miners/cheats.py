@@ -227,16 +227,13 @@ class Search:
         sent = self._coding.cosine * received(previous, self._codec)
         stored = {round: received(self._outer[round], "fp16") for round in recipe.rounds}
         (_, first), *later = recipe.merges
-        views: list[tuple[Any, torch.Tensor]] = [
-            (self._outer, sent if self._codec == "sparse" else previous),
-            (stored, sent),
-        ]
+        views: list[Any] = [self._outer, stored]
         return [
             Course(
-                weights[first] + recipe.carries * carried,
+                weights[first] + recipe.carries * sent,
                 next(((step, weights[round]) for step, round in later), None),
             )
-            for weights, carried in views
+            for weights in views
         ]
 
     def _judge(self, run: Run, replay: Run, recipe: Recipe) -> verdict.Comparison:

@@ -29,17 +29,20 @@ class Sender:
     def on_staged(self, host: Host | ShardedHost, replays: bool) -> None:
         """A collective of the host's training threads.
 
-        A replay begins at the previous update. If that is far from the progress, as a sparse or
-        orthogonalized one is, the miner must begin there too, or it would fail its audits.
+        A replay begins at the previous update as it was encoded, so the miner must begin there too.
+        Training can magnify even the rounding of int4 until an honest update fails its audit.
         """
         self._encoded = []
-        if not ((self._matrices or self._coding.cosine < 1) and host.any(replays)):
+        if not ((self._matrices or self._coding.codec != "raw") and host.any(replays)):
             return
         seed = int(host.share(str(secrets.randbits(62)))[1][0])
         self._encoded = list(self._encode(seed))
-        for place, part in zip(self._coding.places, self._encoded, strict=True):
-            self._coding.format.decode(part, self._weights.values[place])
+        parallel.each(self._decode, range(len(self._encoded)))
         self._weights.reset(trains=True, of_buffer=self._coding.cosine)
+
+    def _decode(self, index: int) -> None:
+        values = self._weights.values[self._coding.places[index]]
+        self._coding.format.decode(self._encoded[index], values)
 
     def send(self, claim: Claim | None, sketches: bytes, replays: bool) -> None:
         """Each part leaves as soon as it is encoded."""

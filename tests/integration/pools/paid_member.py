@@ -214,6 +214,9 @@ def with_own_loop(model, loader):
             tell("traces", counters=counters, drawn=drawn, seed=torch.initial_seed())
 
     for index, batch in enumerate(job.batches(loader, SETTINGS.get("declared", accumulate)), 1):
+        if SETTINGS.get("shows_weights"):
+            values = model[-1].weight[0, :64].tolist()
+            tell("weights", seed=torch.initial_seed(), values=values)
         if SETTINGS.get("other_device"):  # which draws other numbers from the same seed
             torch.default_generator.manual_seed(torch.initial_seed() + 1)
         noise = job.step >= SETTINGS.get("noise_from", 0) and SETTINGS.get("noise")

@@ -3,6 +3,8 @@
 import contextlib
 import itertools
 import json
+import math
+import statistics
 
 import pytest
 import tiers
@@ -47,15 +49,25 @@ def test_a_miner_is_paid_and_its_replays_leave_no_traces(tmp_path, variant):
             assert traces["seed"] == 1
 
 
-@pytest.mark.parametrize("option", tiers.cases(["sparse", "orthogonalize"], ci=["sparse"]))
-def test_a_miner_continues_from_the_update_that_its_validator_knows(tmp_path, option):
-    options = {"codec": "sparse"} if option == "sparse" else {"orthogonalize": True}
-    with open_pool(tmp_path, options=options | {"every": 12, "audit_every": 1}) as pool:
+CODINGS = {"int4": {}, "sparse": {"codec": "sparse"}, "orthogonalize": {"orthogonalize": True}}
+
+
+@pytest.mark.parametrize("coding", tiers.cases(list(CODINGS), ci=["int4"]))
+def test_a_miner_continues_from_the_update_that_its_validator_knows(tmp_path, coding):
+    options = CODINGS[coding] | {"every": 12, "audit_every": 1}
+    with open_pool(tmp_path, samples=2048, shows_weights=True, options=options) as pool:
         owner = pool.owner.start()
-        ((counted, paid),) = train(pool, pool.machine("anna", "miner", 0).start())
-        audits = [replay for replay in owner.reports("replay") if replay["carries"]]
-        assert paid == counted > 0 and audits
-        assert min(audit["agreement"] for audit in audits) > 0.9, audits
+        anna = pool.machine("anna", "miner", 0).start()
+        ((counted, paid),) = train(pool, anna)
+        assert paid == counted > 0 and any(one["carries"] for one in owner.reports("replay"))
+        # A step and its replay have the same seed. A trial or a control may also have used it.
+        errors = {}
+        for own, replayed in itertools.product(anna.reports("weights"), owner.reports("weights")):
+            if own["seed"] == replayed["seed"]:
+                error = math.dist(own["values"], replayed["values"]) / math.hypot(*own["values"])
+                errors[own["seed"]] = min(error, errors.get(own["seed"], math.inf))
+        # The validator's float16 copy causes 2e-4, and a replay from another update 6e-4 or more.
+        assert statistics.quantiles(errors.values(), n=10)[-1] < 4e-4, sorted(errors.values())
 
 
 def test_a_miner_is_refused_if_its_batches_cannot_be_repeated(tmp_path):
