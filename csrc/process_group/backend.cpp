@@ -171,9 +171,7 @@ void BackendPapilio::awaitGpuCalls() {
   {
     std::lock_guard lock(living_mutex);
     for (BackendPapilio* backend : living) {
-      const GroupMembership& members = backend->members_;
-      if (!members.spec().replaces_nccl || members.forked() || backend->policy_.isReserved())
-        continue;
+      if (backend->members_.forked() || backend->policy_.isReserved()) continue;
       groups.emplace_back(backend->submitter_.contextFor("", backend->ring()),
                           backend->submitter_.openCalls());
     }

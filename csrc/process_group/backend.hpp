@@ -44,7 +44,7 @@ class BackendPapilio final : public compat::Backend {
   void shutdown() override;
   // shutdown() of every group of this process; without the interpreter lock.
   static void shutdownAll();
-  // Waits for the collectives on GPUs in the groups that replace NCCL.
+  // Waits for the script's collectives on GPUs, in all groups.
   static void awaitGpuCalls();
 
   // New groups of members of this one. They need neither the store nor the ranks left out, and they

@@ -2,6 +2,7 @@
 
 import contextlib
 import ctypes
+import inspect
 import mmap
 import os
 import weakref
@@ -66,5 +67,5 @@ def _pin(buffer: torch.Tensor, memory: object, device: torch.device) -> None:
 def _unpin(address: int, memory: object, device: torch.device) -> None:
     """It holds ``memory`` until the GPU is done with it."""
     with contextlib.suppress(RuntimeError), torch.cuda.device(device):
-        torch.cuda.synchronize()
+        inspect.unwrap(torch._C._cuda_synchronize)()  # a finalizer must not await collectives
         torch.cuda.cudart().cudaHostUnregister(address)

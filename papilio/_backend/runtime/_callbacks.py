@@ -2,7 +2,8 @@
 
 NCCL's futures are complete at once, so their callbacks run within ``then()``. Papilio's would run
 later on another thread, where their collectives race with the script's. ``then()`` therefore waits
-for the result, unless the callback cannot issue a collective.
+for the result, unless the callback cannot issue a collective. As with NCCL, a script that
+synchronizes its GPU has also waited for the open collectives and their callbacks.
 """
 
 import contextlib
@@ -16,6 +17,8 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+
+from papilio import _native
 
 _TRUSTED_MODULES = ("papilio.", "torch.distributed.algorithms.ddp_comm_hooks.default_hooks")
 _PLAIN_TYPES = (torch.Tensor, torch.nn.Parameter, dist.GradBucket, torch.dtype, int, float, bool)
@@ -76,10 +79,15 @@ def _in_order(attach: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
     return attach_in_order
 
 
-def await_all() -> None:
-    """Waits until the callbacks so far have queued their work on the GPU."""
-    for has_run in _running.copy():
-        has_run.wait()
+def _after_open_calls(synchronize: Callable[..., None]) -> Callable[..., None]:
+    @functools.wraps(synchronize)
+    def wait_and_synchronize(*arguments: Any) -> None:
+        _native.load().await_gpu_calls()
+        for has_run in _running.copy():  # they queue further work on the GPU
+            has_run.wait()
+        synchronize(*arguments)
+
+    return wait_and_synchronize
 
 
 @functools.cache
@@ -88,3 +96,5 @@ def install() -> None:
     work.get_future = _marking(work.get_future)
     for name in ("then", "add_done_callback"):
         setattr(torch._C.Future, name, _in_order(getattr(torch._C.Future, name)))
+    for name in ("_cuda_synchronize", "_accelerator_synchronizeDevice"):
+        setattr(torch._C, name, _after_open_calls(getattr(torch._C, name)))

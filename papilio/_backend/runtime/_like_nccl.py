@@ -9,9 +9,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from papilio import _native
 from papilio._backend.group.group import Group, SecondOrder
-from papilio._backend.runtime import _backend_names, _callbacks
+from papilio._backend.runtime import _backend_names
 
 _CPU = torch.device("cpu")
 _Kind = dist.ProcessGroup.BackendType
@@ -58,17 +57,6 @@ def _merge_in_a_job(process_group: Any) -> None:
     Group.of(process_group).keep(SecondOrder, SecondOrder(merge))
 
 
-def _after_open_calls(synchronize: Callable[..., None]) -> Callable[..., None]:
-    @functools.wraps(synchronize)
-    def wait_and_synchronize(*arguments: Any) -> None:
-        if _native.load.cache_info().currsize:
-            _native.load().await_gpu_calls()
-            _callbacks.await_all()
-        synchronize(*arguments)
-
-    return wait_and_synchronize
-
-
 def _with_any_backend(split: Callable[..., Any]) -> Callable[..., Any]:
     """torch accepts only the names of the parent's backends."""
 
@@ -91,8 +79,5 @@ def _with_any_backend(split: Callable[..., Any]) -> Callable[..., Any]:
 
 @functools.cache
 def install() -> None:
-    for name in ("_cuda_synchronize", "_accelerator_synchronizeDevice"):
-        if hasattr(torch._C, name):  # a build for CPUs lacks the first
-            setattr(torch._C, name, _after_open_calls(getattr(torch._C, name)))
     split_group = _with_any_backend(dist.distributed_c10d.split_group)
     vars(dist)["split_group"] = vars(dist.distributed_c10d)["split_group"] = split_group

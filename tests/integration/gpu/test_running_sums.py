@@ -295,11 +295,24 @@ def chain_behind_a_busy_gpu():
     return chained.wait().cpu().unique().item()
 
 
+def synchronize_without_wait(numel):
+    import cuda_device
+
+    tensor = torch.ones(numel, device="cuda")
+    if dist.get_rank() == 1:  # so that the call is still open on rank 0
+        threading.Timer(0.2, cuda_device.hold().open).start()
+    dist.all_reduce(tensor, async_op=True)
+    torch.cuda.synchronize()
+    return tensor.cpu().unique().item()
+
+
 def test_callbacks_keep_the_scripts_order_and_a_clean_end_is_silent():
     with OnGpus(2) as ranks:
         reach_running(ranks)
         assert ranks.apply(sum_in_a_callback) == [[2, 20, 200]] * 2
         assert ranks.apply(chain_behind_a_busy_gpu) == [1, 1]
+        for numel in (3, NUMEL):
+            assert ranks.apply(synchronize_without_wait, numel) == [2, 2]
         ranks.run("dist.destroy_process_group(); import sys; print('ended', file=sys.stderr)")
         await_line(ranks[0], "ended")
         assert not lines_with(ranks[0], "NCCL")
