@@ -265,6 +265,7 @@ def require_attachable(process_group: Any) -> None:
             "papilio: members with an invitation join through the default group; call attach() "
             "or DiLoCo() without `group`"
         )
+    group.discard(Attachment)  # its model would stay in memory, and pass for an EMA of the next one
 
 
 def stop() -> None:

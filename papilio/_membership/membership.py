@@ -215,6 +215,8 @@ class Membership:
 
     def close(self, well: bool) -> None:
         self.watch.stop()
+        # The group keeps this object, and these callbacks would keep the model in memory.
+        self.on_leading = self.on_admitted = self.watch.on_look = lambda: None
         if well and self.joined:
             with contextlib.suppress(RuntimeError):  # without a store, no rank can ask either
                 self.discovery.publish_finished(self.members)

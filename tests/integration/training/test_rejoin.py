@@ -297,6 +297,29 @@ with pytest.raises(ValueError, match="attached already"):
         ranks.run(source)
 
 
+def test_the_next_job_does_not_keep_the_model_of_a_closed_one():
+    source = """
+import gc, weakref
+def train(start):
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+    if start is papilio.DiLoCo:
+        model = model.module
+    optimizer = torch.optim.AdamW(model.parameters())
+    job = start(model, optimizer)
+    for _ in job.steps(3):
+        model(torch.ones(4)).sum().backward()
+        optimizer.step()
+    job.close()
+    return weakref.ref(next(model.parameters()))
+weights = [train(start) for start in (papilio.attach, papilio.DiLoCo) * 2]
+gc.collect()
+result = [weight() is None for weight in weights[:-1]]
+"""
+    with Cluster(2) as ranks:
+        assert ranks.run(source) == [[True] * 3] * 2
+        assert "such as an EMA" not in "".join(ranks[0].errors)
+
+
 @pytest.mark.nightly
 @pytest.mark.timeout(900 if SOAK else 120)
 @pytest.mark.parametrize("cycles", [20 if SOAK else 3])
