@@ -220,13 +220,13 @@ class OuterWeights:
         for gpu, event in self._copies:
             event.record(torch.cuda.current_stream(gpu))
 
-    # On the rounds' thread. The kernels give the same bits on all processors, which torch's
-    # optimizers do not promise.
+    # On the rounds' thread, except when an audited miner encodes its update. The kernels give the
+    # same bits on all processors, which torch's optimizers do not promise.
 
     def _take_buffer(self) -> _Holds:
         for gpu, event in self._copies:
-            torch.cuda.set_device(gpu)  # a new thread would create a context on GPU 0
-            event.synchronize()
+            with torch.cuda.device(gpu):  # a new thread would create a context on GPU 0
+                event.synchronize()
         holds = self._holds
         self._holds = _Holds.NOTHING
         self._copies = []
