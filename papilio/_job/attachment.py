@@ -252,6 +252,7 @@ def checked_optimizers(model: Any, optimizer: Any) -> list:
 
 
 def require_attachable(process_group: Any) -> None:
+    """Raises ValueError unless a job can begin on the group, and releases its closed job."""
     group = Group.of(process_group)
     if (attached := group.find(Attachment)) and not attached._closed:
         raise ValueError("papilio: this group is attached already; close() that job first")
