@@ -236,6 +236,9 @@ def test_inside(story, number):
                     assert not any(o["ok"] for o in outcomes.values()), (kind, outcomes)
                 elif kind == "scatter" and not story.is_root:
                     continue  # The victim has entered and only receives, so the call may succeed.
+                elif outcomes[story.late].get("algorithm") == "fast_path":
+                    # The late rank came within 50 ms and read the input that the victim had left.
+                    assert outcomes[story.late]["contributors"] == list(range(N)), (kind, outcomes)
                 elif kind != "gather" and kind != "reduce":
                     assert not outcomes[story.late]["ok"], (kind, outcomes)
             if killed:

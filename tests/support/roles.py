@@ -86,6 +86,7 @@ class Call:
                 report = papilio.report(self.work)
                 chunks = report.chunks if report else []
                 self.outcome["contributors"] = sorted({r for c in chunks for r in c.contributors})
+                self.outcome["algorithm"] = report.algorithm if report else None
             self.outcome["right"] = self.right(self.outcome.get("contributors"))
         return self.outcome | {"begun": self.begun}
 
