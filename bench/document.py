@@ -139,7 +139,7 @@ also gives the time of *all* threads. It takes the worst rank in each turn. The 
 _WEAKNESSES = """## Where Papilio is slower
 
 - **Small tensors.** [MPI](#blocking-all-reduce) is faster for blocking all-reduces of a few KiB,
-  and in some cases up to 256 KiB. At these sizes, torch's overhead alone is a large part of an MPI
+  and in some cases up to 1 MiB. At these sizes, torch's overhead alone is a large part of an MPI
   call's time.
 - **Asynchronous calls.** [MPI](#asynchronous-all-reduce) is usually faster at 1 MiB. Such a call
   passes from the caller to the engine, to the thread that completes its future, and back.
@@ -148,7 +148,7 @@ _WEAKNESSES = """## Where Papilio is slower
   Gloo's](#processor-time). Within a host, it is limited by one core's memory bandwidth.
 - **One rank per host.** If the links are the bottleneck, a [DDP step](#training) without a codec
   is no faster than with Gloo.
-- **Overlap.** On a host without idle CPUs, DDP's communication [does not overlap](#training) with
+- **Overlap.** On a host without idle CPUs, DDP's communication [hardly overlaps](#training) with
   the backward pass.
 - **Strict calls.** [Strict all-reduces](#strict-all-reduces) of several MiB are slower than
   tolerant ones, because an extra copy leaves the tensor unchanged on failure.
